@@ -6,6 +6,7 @@ depends on the cluster: ids, digests, the versions of configs and secrets, and p
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from functools import cached_property
@@ -39,6 +40,38 @@ _TWO_WRITERS_FIXES = {
 
 
 @frozen_dataclass
+class LocalVolume:
+    """A mount of a volume that replaces a writable directory of the project."""
+
+    key: str
+    name: str
+    source: str  # such as `./data`
+    target: str
+    place: Place
+    is_read_only: bool
+    has_files: bool  # the directory has, and the user has not chosen the volume
+
+    @property
+    def choices(self) -> list[str]:
+        """The edits with which the user decides what the directory is."""
+        read_only = replace(self, is_read_only=True).item(self.source)
+        return [
+            f"to deploy its files with each release, make its mounts read-only: `- {read_only}`",
+            f"to keep data in a volume, which no release updates, write `- {self.item(self.key)}` "
+            f"here, and `volumes: {{{self.key}: {{}}}}` at the top level",
+            "to use the image's files, remove the mount",
+        ]
+
+    def item(self, source: str) -> str:
+        """Return the mount as a file has it, with this source."""
+        if ":" not in source + self.target:
+            return quoted(f"{source}:{self.target}" + ":ro" * self.is_read_only)
+        kind = "volume" if source == self.key else "bind"
+        long = {"type": kind, "source": source, "target": self.target}
+        return quoted({**long, "read_only": self.is_read_only})
+
+
+@frozen_dataclass
 class ServiceSpec:
     """A service of the file."""
 
@@ -53,6 +86,7 @@ class ServiceSpec:
     build_policy: BuildPolicy = "never"
     #: The sources of its bind mounts with `create_host_path: false`, which must not be created.
     required_paths: Collection[str] = ()
+    local_volumes: Sequence[LocalVolume] = ()
 
     @cached_property
     def service(self) -> SwarmService:
@@ -119,6 +153,12 @@ class StackSpecs:
                 label = f"`labels: [{CONCURRENT_LABEL}=true]`"
                 hint = f"under deploy, {_TWO_WRITERS_FIXES[risk.kind]}; or, if it is safe, {label}"
                 yield each.problem(risk.describe_writers(), hint)
+
+
+def quoted(value: object) -> str:
+    """Return a value as a Compose file needs it, on one line."""
+    text = json.dumps(value, ensure_ascii=False).replace("$", "$$")
+    return "".join(each if each.isprintable() else f"\\U{ord(each):08x}" for each in text)
 
 
 def mounts_engine_socket(service: SwarmService) -> bool:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-
 import pytest
 
 from tests.lab.clusters import cluster
@@ -41,7 +39,7 @@ FILES = {
     "run.sh": "#!/bin/sh\necho hello\n",
     "key.pem": "-----BEGIN PRIVATE KEY-----\n",
     "conf.d/inner/a.conf": "setting\n",
-    "uploads/a.txt": "upload\n",
+    "conf.d/tls.key": "-----BEGIN PRIVATE KEY-----\ninside\n",
 }
 
 
@@ -62,6 +60,7 @@ def laptop(owner):
     [
         ("web", "greet", "hello"),
         ("web", "cat /etc/key.pem /etc/conf.d/inner/a.conf", "PRIVATE KEY-----\nsetting"),
+        ("web", "cat /etc/conf.d/tls.key", "inside"),
         ("web", "env", "FORMAT={{ .Name }}"),
         ("web", "env", 'WORD=pw{{"x"}}1'),
         ("web", "grep /dev/shm /proc/mounts", "nosuid,nodev,noexec,relatime,size=8192k"),
@@ -74,10 +73,10 @@ def test_a_key_has_its_effect(laptop, service, command, expected):
     assert expected in laptop.must(f"nodeagent exec demo keys_{service} -- {command}")
 
 
-def test_the_printed_command_copies_a_directory(laptop):
-    override = (laptop.home / "swarm.yaml").read_text()
-    command = " ".join(re.findall(r"# {3,}(tar .*|nodeagent exec .*)", override))
-    laptop.must(command)
+def test_the_manuals_command_copies_files_into_a_directorys_volume(laptop):
+    laptop.must("mkdir keys/uploads && echo upload > keys/uploads/a.txt")
+    unpack = "nodeagent exec demo keys_web -- tar -C /uploads -xf -"
+    laptop.must(f"tar -C keys/uploads -cf - . | {unpack}")
     assert "upload" in laptop.must("nodeagent exec demo keys_web -- cat /uploads/a.txt")
 
 

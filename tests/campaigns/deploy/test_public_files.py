@@ -38,7 +38,8 @@ CAUSES = {
     "WebAssembly": "platform must be|default runtime",
     "a port of the nodes": "the nodes need port",
     "a file that is written": "a volume cannot be one file",
-    "a writable directory of settings": "if its files are only read",
+    "overlapping directories": "shares files with|which is a volume",
+    "a large or empty file that is written": "mount it read-only",
     "a home directory": r"~/\S+ is a path on this computer",
 }
 
@@ -72,8 +73,11 @@ def variables_for(file: Path) -> dict[str, str]:
 
 def supply_files(problems, directory: Path) -> bool:
     """Create the env files, secrets and configuration files that the user has to write."""
-    matches = [_MISSING_FILE.match(each.message) for each in problems]
-    paths = [(directory / found[1]).resolve() for found in matches if found]
+    paths = []
+    for each in problems:
+        if found := _MISSING_FILE.match(each.message):
+            is_directory = each.hint.startswith("create it, or remove")
+            paths.append((directory / found[1]).resolve() / ("file" * is_directory))
     inside = [path for path in paths if directory in path.parents]
     for path in inside:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -98,14 +102,18 @@ def outcome(file: Path, counts: Counter[str]) -> str:
     if any("has no image" in each.message for each in examine(project)[1].problems):
         return "without images"
     counts["with images"] += 1
-    paths = [file]
+    needs_input |= supply_files(problems_of([file], variables), file.parent)
+    paths, project = [file], read([file], variables)
     if examine(project)[1].fixable:
         paths.append(file.with_name("printed-fixes.yaml"))
         paths[1].write_text(override_file(project))
-    needs_input |= supply_files(problems_of(paths, variables), file.parent)
     if problems := problems_of(paths, variables):
         print(*problems, sep="\n")
         counts.update({f"refused for {cause_of(each)}" for each in problems})
+        return "refused"
+    services = translate(read(paths, variables)).services
+    if any(volume.has_files for each in services for volume in each.local_volumes):
+        counts.update(["refused for a writable directory with files"])
         return "refused"
     counts["accepted, but needs variables or files from the user"] += needs_input
     counts["accepted, and the override removes a key"] += "!reset null" in paths[-1].read_text()

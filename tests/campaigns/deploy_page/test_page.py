@@ -40,14 +40,11 @@ def test_a_compose_file_is_deployed_with_its_fixes_and_its_files_are_copied(
     reader: Developer,
 ) -> None:
     laptop = reader.laptop
-    laptop.must("mkdir -p data/pages && echo Welcome > data/pages/index")
     reader.follow_until("--print-fixes")
     assert laptop.type("nodeagent deploy demo compose.yaml").endswith("exit 78")
     reader.follow_until("${TAG}")
-    fixes = (laptop.home / "swarm.yaml").read_text()
-    print(fixes)
-    [(first, second)] = re.findall(r"# +(tar .*\|)\n *# +(nodeagent exec .*)", fixes)
-    laptop.must(f"{first}\n{second.replace('DIR', 'demo')}")
+    laptop.must("mkdir -p data/pages && echo Welcome > data/pages/index")
+    laptop.must("tar -C data -cf - . | nodeagent exec demo wiki_web -- tar -C /data -xf -")
     assert reader.in_container("wiki_web", "cat /data/pages/index") == "Welcome"
     laptop.must("nodeagent undeploy demo wiki --volumes --yes")
 

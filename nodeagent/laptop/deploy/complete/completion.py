@@ -11,6 +11,7 @@ from nodeagent.core.redaction import redact
 from nodeagent.laptop.deploy.complete import images
 from nodeagent.laptop.deploy.complete.anonymous_volumes import with_named_volumes
 from nodeagent.laptop.deploy.complete.images import Image
+from nodeagent.laptop.deploy.complete.local_volumes import check_local_volumes
 from nodeagent.laptop.deploy.refusal import (
     FREE_SPACE,
     Refusal,
@@ -44,9 +45,10 @@ def complete(
     advice = how_to_pull(command, is_rollback=is_rollback)
     refusals = [*_refuse_images(stack, chosen), *_refuse_withdrawn(stack, chosen, swarm, advice)]
     stack, undecided = with_named_volumes(stack, chosen, swarm, is_rollback=is_rollback)
-    if refusals or undecided:
-        raise refusal_error(stack.name, [*refusals, *undecided])
-    services, notes = [], list(stack.notes)
+    volume_notes, unchosen = check_local_volumes(stack, chosen, swarm)
+    if refusals or undecided or unchosen:
+        raise refusal_error(stack.name, [*refusals, *undecided, *unchosen])
+    services, notes = [], [*stack.notes, *volume_notes]
     for wanted in stack.services:
         present = swarm.by_name.get(wanted.name)
         has_it = present is not None and MANAGER_CONSTRAINT in present.template.constraints

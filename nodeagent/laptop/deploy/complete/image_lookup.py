@@ -16,6 +16,7 @@ from nodeagent.core.progress import Progress
 from nodeagent.laptop.deploy.complete import images
 from nodeagent.laptop.deploy.complete.images import Image
 from nodeagent.laptop.deploy.complete.kept_images import EarlierImage, EarlierImages
+from nodeagent.laptop.deploy.complete.local_volumes import mounts_all
 from nodeagent.laptop.deploy.on_node import RegistryAnswer
 from nodeagent.laptop.deploy.specs import ServiceSpec, StackSpecs
 from nodeagent.laptop.deploy.target import DeployTarget
@@ -256,13 +257,14 @@ class ImageLookup:
     def _request(self, wanted: ServiceSpec, image: Image, *, may_pull: bool) -> ImageRequest:
         service, is_accepted = wanted.service, image.answer and image.answer.accepts_login
         login = self.logins.get(registry_of(image.reference), "") if is_accepted else ""
+        replacing = [volume.target for volume in wanted.local_volumes]
         return ImageRequest(
             image=image.reference,
             login=login,
             may_pull=may_pull,
-            has_data=_can_have_data(service),
+            has_data=_can_have_data(service) or bool(replacing),
             mounted=[mount.path for mount in service.template.mounts],
-            anonymous=[mount.path for mount in anonymous_mounts(service)],
+            anonymous=[*(mount.path for mount in anonymous_mounts(service)), *replacing],
             compared_service=service.name if _is_local_tag(image) and not self.is_rollback else "",
         )
 
@@ -317,6 +319,8 @@ def _judge(wanted: ServiceSpec, present: SwarmService | None, image: Image) -> I
         return replace(image, obstacle=answer.error)
     may_be_retagged = _is_local_tag(image) and not wanted.service.is_job
     if has_it and may_be_retagged:
+        return None
+    if wanted.local_volumes and not (has_it and mounts_all(present, wanted)):
         return None
     if not _can_have_data(wanted.service) and (has_it or _can_pull(image)):
         return image

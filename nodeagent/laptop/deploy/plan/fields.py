@@ -13,6 +13,7 @@ from typing import Any, Literal
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import MIB
+from nodeagent.machine.image_store.references import directory_digest
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SECRETS_DIRECTORY, FileReference, short_image
 
@@ -40,7 +41,13 @@ def _boolean(value: bool) -> str:
     return str(value).lower()
 
 
+def _is_from_project(mount: Mapping[str, Any]) -> bool:
+    return bool(directory_digest(str(mount.get("Source"))))
+
+
 def _mount(mount: JsonObject) -> str:
+    if _is_from_project(mount):
+        return "the project's files"
     return str(mount.get("Source") or mount.get("Type")) + ":ro" * bool(mount.get("ReadOnly"))
 
 
@@ -218,6 +225,7 @@ def _describe(field: Field, old: Any, new: Any) -> Difference:
     before, after = _show(rule, old), _show(rule, new)
     if before == after and isinstance(old, Mapping) and isinstance(new, Mapping):
         settings = [text for key, text in _ITEM_SETTINGS.items() if old.get(key) != new.get(key)]
+        settings += ["files"] * _is_from_project(new)
         name += f" ({', '.join(settings)})" if settings else ""
     if old is None:
         return Difference(name, part, "added", before, after)

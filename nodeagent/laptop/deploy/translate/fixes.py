@@ -5,23 +5,23 @@ It never removes isolation, or anything that a service needs. It lists such prob
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import re
 import textwrap
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Problem
 from nodeagent.laptop.deploy.read.project import Project
-from nodeagent.laptop.deploy.translate import local_directories, local_paths, networks, ports
+from nodeagent.laptop.deploy.specs import quoted
+from nodeagent.laptop.deploy.translate import local_paths, networks, ports
 from nodeagent.laptop.deploy.translate.entries import Entry, fields
-from nodeagent.laptop.deploy.translate.local_directories import LocalDirectory
-from nodeagent.laptop.deploy.translate.local_paths import Kind
 from nodeagent.laptop.deploy.translate.stack import examine
 
-FILE_NAME = "swarm.yaml"  # only a suggestion
 WIDTH = 80
 _CLUSTER = "@cluster-directory@"  # is replaced in the finished text, and needs no quotes
 _PLAIN_KEY = re.compile(r"(?!(y|n|yes|no|on|off|true|false|null)$)[a-z][a-z0-9_.-]*")
@@ -31,20 +31,27 @@ Tree = dict[str, Any]  # keys of the file; a leaf is a list of lines, with the k
 
 def override_file(project: Project, directory: str = "CLUSTER") -> str:
     """Return the file for a cluster directory. Of the project, it has only paths and ports."""
-    _, findings = examine(project)
-    found = local_directories.find(Entry(project, findings, (), project.model))
-    directories = {mount: directory for directory in found for mount in directory.mounts}
+    specs, findings = examine(project)
+    name = _unused_name(project.paths)
+    inputs = [path for path in project.paths if path.resolve() != Path(name).resolve()]
     tree: Tree = {}
     for entry, problem in findings.fixable.items():
-        _add_fix(tree, entry, problem, directories)
+        _add_fix(tree, entry, problem)
     lines = [
         *_comment(
-            f"Changes that a Swarm needs. Read them, save them as {FILE_NAME}, and pass that file "
+            f"Changes that a Swarm needs. Read them, save them as {name}, and pass that file "
             "last. Do not name it compose.override.yaml, which Compose would load too."
         ),
-        f"#   {shell_command('nodeagent', 'deploy', _CLUSTER, *project.paths, FILE_NAME)}",
+        f"#   {shell_command('nodeagent', 'deploy', _CLUSTER, *inputs, name)}",
         *(_render(tree) if tree else ["", "# No changes.", "services: {}"]),
     ]
+    volumes = {it.source: it.name for service in specs.services for it in service.local_volumes}
+    if volumes:
+        lines += [
+            "",
+            "# `deploy` replaces these directories with volumes, or asks if they have files:",
+        ]
+    lines += [one_line(f"#   {source}: {volume}") for source, volume in volumes.items()]
     fixed = set(findings.fixable.values())
     remaining = [each for each in findings.problems if each not in fixed]
     if remaining:
@@ -55,13 +62,25 @@ def override_file(project: Project, directory: str = "CLUSTER") -> str:
     return text.replace(_CLUSTER, shell_command(directory))
 
 
-def _add_fix(
-    tree: Tree, entry: Entry, problem: Problem, directories: Mapping[Entry, LocalDirectory]
-) -> None:
+def _unused_name(inputs: Sequence[Path]) -> str:
+    """Saving over an earlier override file would lose its changes, which are not printed again.
+
+    An empty file is the one that the shell has created for this output.
+    """
+    taken = {path.name for path in inputs if _has_content(path)}
+    names = (f"swarm-{it}.yaml" if it > 1 else "swarm.yaml" for it in itertools.count(1))
+    return next(name for name in names if name not in taken and not _has_content(Path(name)))
+
+
+def _has_content(path: Path) -> bool:
+    return os.path.isfile(path) and os.path.getsize(path) > 0
+
+
+def _add_fix(tree: Tree, entry: Entry, problem: Problem) -> None:
     keys = [key for key in entry.keys if isinstance(key, str)]
     if keys[0] == "networks" and keys[2:] in ([], ["name"]):
         name = networks.valid_name(entry.root["networks"][keys[1]])
-        lines = [*_comment(f"Renamed: {problem.message}."), f"name: {_yaml(name)}"]
+        lines = [*_comment(f"Renamed: {problem.message}."), f"name: {quoted(name)}"]
         _branch(tree, keys[:2])["name"] = lines
         return
     parent = _branch(tree, keys[:-1])
@@ -69,11 +88,7 @@ def _add_fix(
         if "ports" not in parent:
             parent["ports"] = list(_ports(entry.root["services"][keys[1]]["ports"]))
     elif keys[2:] == ["volumes"]:
-        directory = directories.get(entry)
-        items = _replace_directory(entry, directory) if directory else _replace_file(entry)
-        parent.setdefault("volumes", ["volumes:"]).extend(f"  {line}" for line in items)
-        if directory and directory.replacement == "volume":
-            _define_volume(tree, entry.root, directory)
+        parent.setdefault("volumes", ["volumes:"]).extend(f"  {it}" for it in _read_only(entry))
     else:
         comment = _comment(f"Removed: {problem.message}.")
         parent[keys[-1]] = [*comment, f"{_key(keys[-1])}: !reset null"]
@@ -129,83 +144,20 @@ def _kept_port(port: Entry) -> Iterator[str]:
             "the node that runs the service, so point your DNS records at that node."
         )
     is_short = long.get("mode") in (None, "ingress") and not long.keys() & {"name", "host_ip"}
-    yield f"- {_yaml(ports.short_port(port) if is_short else long)}"
+    yield f"- {quoted(ports.short_port(port) if is_short else long)}"
 
 
 # -- Mounts. An item replaces the service's mount that has the same target.
 
 
-def _replace_file(mount: Entry) -> list[str]:
-    local = local_paths.local_path(mount)
-    text = f"{local.portable} is now read-only, so that it is deployed as a config."
-    text += " The service cannot change it."
-    if local.kind is Kind.MISSING_FILE:
-        text += " The file does not exist yet: create it before you deploy."
-    item = _item("bind", local.portable, mount["target"].value, is_read_only=True)
-    return [*_comment(text), item]
-
-
-def _replace_directory(mount: Entry, directory: LocalDirectory) -> list[str]:
-    local, target = directory.local, mount["target"].value
-    if directory.replacement == "configs":
-        return list(_directory_as_configs(mount, directory))
-    lines = _comment(
-        f"The volume {local.key} replaces {local.portable}, and starts empty. If the data is on a "
-        "node, write its full path there instead."
-    )
-    if directory.files != [] and not mount["read_only"]:
-        lines += _how_to_copy(mount, directory)
-    return [*lines, _item("volume", local.key, target, is_read_only=bool(mount["read_only"]))]
-
-
-def _define_volume(tree: Tree, root: Entry, directory: LocalDirectory) -> None:
-    local = directory.local
-    if local.key not in root["volumes"]:
-        definition = [*_comment(f"For {local.portable}"), f"{_key(local.key)}: {{}}"]
-        _branch(tree, ["volumes"])[local.key] = definition
-
-
-def _directory_as_configs(mount: Entry, directory: LocalDirectory) -> Iterator[str]:
-    source, target = directory.local.portable, mount["target"].value
+def _read_only(mount: Entry) -> Iterator[str]:
+    source, target = local_paths.local_path(mount).portable, mount["target"].value
     yield from _comment(
-        f"{source} becomes a read-only directory with a config for each of its files. "
-        "If you add a file, add it here too."
+        f"{source} is now read-only, so that it is deployed with each release. "
+        "The service cannot change it; for data, mount a named volume instead."
     )
-    yield f"- {_yaml({'type': 'tmpfs', 'target': target, 'read_only': True})}"
-    for path in directory.files or ():
-        yield _item("bind", f"{source}/{path}", os.path.join(target, path), is_read_only=True)
-
-
-def _how_to_copy(mount: Entry, directory: LocalDirectory) -> list[str]:
-    local = directory.local
-    lines = _comment(f"The files in {local.portable} are NOT copied.")
-    if directory.has_database:
-        return lines + _comment(
-            "They seem to include a database, whose files must not be copied while it runs. "
-            "Dump it, deploy, and load the dump with `nodeagent exec`: see "
-            '"Import an existing database" in the manual\'s page about deploy.'
-        )
-    service, target = f"{mount.project.name}_{mount.keys[1]}", mount["target"].value
-    pack = shell_command("tar", "-C", os.path.relpath(local.path), "-cf", "-", ".")
-    command = shell_command(
-        "nodeagent", "exec", _CLUSTER, service, "--", "tar", "-C", target, "-xf", "-"
-    )
-    return [
-        *lines,
-        *_comment(
-            "If the service needs them to start, add them to its image instead. Otherwise copy "
-            "them after you have deployed, unless they belong to a database:"
-        ),
-        f"#   {pack} |",
-        f"#     {command}",
-    ]
-
-
-def _item(kind: str, source: str, target: str, *, is_read_only: bool) -> str:
-    if ":" not in source + target:
-        return f"- {_yaml(f'{source}:{target}' + ':ro' * is_read_only)}"
-    long = fields(type=kind, source=source, target=target, read_only=is_read_only or None)
-    return f"- {_yaml(long)}"
+    long = fields(type="bind", source=source, target=target, read_only=True)
+    yield f"- {quoted(long if ':' in source + target else f'{source}:{target}:ro')}"
 
 
 # -- YAML, which is written by hand because of its comments
@@ -237,8 +189,3 @@ def _comment(text: str, indent: str = "") -> list[str]:
 
 def _key(key: str) -> str:
     return key if _PLAIN_KEY.fullmatch(key) else json.dumps(key, ensure_ascii=False)
-
-
-def _yaml(value: object) -> str:
-    text = json.dumps(value, ensure_ascii=False).replace("$", "$$")
-    return "".join(each if each.isprintable() else f"\\U{ord(each):08x}" for each in text)

@@ -1,6 +1,7 @@
 """Bind mounts of paths on this computer, which the nodes do not have.
 
-A small file that is mounted read-only becomes a config or a secret. Anything else is refused.
+A small file that is mounted read-only becomes a config or a secret. For directories and other
+files, see local_directories.py.
 """
 
 from __future__ import annotations
@@ -23,19 +24,15 @@ MAX_FILE_BYTES = files.MAX_BYTES["secret"]  # also of a config, in the first Eng
 _MAX_STEM_LENGTH = 24
 _HOME = re.compile(r"~|\$\{?HOME\b")
 _FILE_NAME = re.compile(r".*\.(?!d$)[A-Za-z][A-Za-z0-9]{0,9}|[A-Z][a-z]+file")
-_FILE_SUFFIX = re.compile(
-    r".*\.(cfg|cnf|conf|config|crt|css|db|env|hcl|html|ini|js|json|key|log|pem|php|png|properties"
-    r"|py|sh|sock|sql|sqlite3?|toml|txt|xml|ya?ml)|[A-Z][a-z]+file"
-)
 DATA_FILE = re.compile(r".*\.(db|sqlite3?|rdb|log)|acme\.json")  # its program has to write to it
 
 
 class Kind(enum.Enum):
     DIRECTORY = enum.auto()  # or missing, in which case Compose would create a directory
     SMALL_FILE = enum.auto()
-    MISSING_FILE = enum.auto()
-    MISSING = enum.auto()  # its name could be that of a file or of a directory
-    OTHER = enum.auto()  # empty, too large, or a socket, for instance
+    ODD_FILE = enum.auto()  # too large for a config, or empty
+    MISSING = enum.auto()  # its name could be that of a file
+    OTHER = enum.auto()  # a socket, for instance
 
 
 @frozen_dataclass
@@ -72,28 +69,22 @@ def kind_of(path: Path, target: str) -> Kind:
     except ValueError:  # it has a null byte
         return Kind.OTHER
     except OSError:
-        return _kind_by_name(path.name, os.path.basename(target))
+        names = (path.name, os.path.basename(target))
+        may_be_file = any(map(looks_like_file, names)) or all(it[:1] == "." for it in names)
+        return Kind.MISSING if may_be_file else Kind.DIRECTORY
     if stat.S_ISDIR(status.st_mode):
         return Kind.DIRECTORY
-    is_small = stat.S_ISREG(status.st_mode) and 0 < status.st_size <= MAX_FILE_BYTES
-    return Kind.SMALL_FILE if is_small else Kind.OTHER
+    if not stat.S_ISREG(status.st_mode):
+        return Kind.OTHER
+    return Kind.SMALL_FILE if 0 < status.st_size <= MAX_FILE_BYTES else Kind.ODD_FILE
 
 
-def _kind_by_name(source: str, target: str) -> Kind:
-    """Judge a missing path. A directory may have a dot in its name too, as example.com has."""
-    has_known_suffix = [_FILE_SUFFIX.fullmatch(name) is not None for name in (source, target)]
-    if any(has_known_suffix) and _FILE_NAME.fullmatch(source) and _FILE_NAME.fullmatch(target):
-        return Kind.MISSING_FILE
-    if _FILE_NAME.fullmatch(target.lstrip(".")) or has_known_suffix[0]:
-        return Kind.MISSING
-    return Kind.DIRECTORY
+def looks_like_file(name: str) -> bool:
+    return _FILE_NAME.fullmatch(name.lstrip(".")) is not None
 
 
-def as_file(mount: Entry) -> tuple[FileSpec, JsonObject] | None:
+def as_file(mount: Entry, local: LocalPath) -> tuple[FileSpec, JsonObject] | None:
     """Return the config or secret that replaces a mount, and the service's reference to it."""
-    local = local_path(mount)
-    if local.kind is Kind.DIRECTORY:
-        return None  # local_directories.py refuses it
     if local.kind is not Kind.SMALL_FILE or not mount["read_only"]:
         _refuse_file(mount, local)
         return None
@@ -104,14 +95,27 @@ def as_file(mount: Entry) -> tuple[FileSpec, JsonObject] | None:
         return None
     is_private = b"PRIVATE KEY-----" in content or not mode & stat.S_IROTH
     kind: FileKind = "secret" if is_private else "config"
+    target, is_executable = mount["target"].value, bool(mode & stat.S_IXUSR)
+    return swarm_file(mount, local, kind, content, target, is_executable=is_executable)
+
+
+def swarm_file(
+    mount: Entry,
+    local: LocalPath,
+    kind: FileKind,
+    content: bytes,
+    target: str,
+    *,
+    is_executable: bool,
+) -> tuple[FileSpec, JsonObject]:
+    """Return the config or secret for a file, and the reference that mounts it at `target`."""
     stack = mount.project.name
     name = f"{stack[: files.MAX_NAME_LENGTH - len(local.key) - 1]}_{local.key}"
     spec = {"Name": name, "Labels": {STACK_LABEL: stack}}
     mount.findings.notes.append(f"The file {local.portable} is deployed as a {kind}.")
-    target_mode = 0o555 if mode & stat.S_IXUSR else files.DEFAULT_MODE
     return (
         FileSpec(kind, local.key, mount.place, name, spec, content, is_versioned=True),
-        files.reference(kind, name, mount["target"].value, target_mode),
+        files.reference(kind, name, target, 0o555 if is_executable else files.DEFAULT_MODE),
     )
 
 
@@ -144,7 +148,8 @@ def _is_in_project(mount: Entry) -> bool:
 def refuse(mount: Entry, local: LocalPath, hint: str, *, is_fixable: bool = False) -> None:
     """Refuse a mount. `hint` applies if the path is really meant to be on this computer."""
     message = f"{local.portable} is a path on this computer, which the nodes do not have"
-    if local.kind in (Kind.MISSING_FILE, Kind.MISSING):
+    is_absent = local.kind is Kind.DIRECTORY and not os.path.exists(local.path)
+    if local.kind is Kind.MISSING or (is_absent and not is_from_home(mount)):
         message = f"{local.portable} does not exist on this computer"
     hint += "; or, for a path on the nodes, write it in full, beginning with /"
     mount.refuse(message, hint, is_fixable=is_fixable)
@@ -155,16 +160,10 @@ def _refuse_file(mount: Entry, local: LocalPath) -> None:
     if DATA_FILE.fullmatch(local.path.name) and not mount["read_only"]:
         hint = "a volume cannot be one file: keep the file in a directory, and mount a volume there"
     elif local.kind is Kind.OTHER:
-        hint = (
-            "only a file that is not empty and is smaller than 500 KiB can become a config: "
-            "copy it into the image, or mount a volume at its directory"
-        )
-    elif local.kind is Kind.SMALL_FILE:
-        hint = "mount it read-only, with `:ro`, and it is deployed as a config"
-        is_fixable = True
-    elif local.kind is Kind.MISSING_FILE:
-        hint = "create the file and mount it read-only, with `:ro`; it is then deployed as a config"
-        is_fixable = not mount["read_only"] and not is_from_home(mount)
-    else:
+        hint = "only a file or a directory can be deployed: remove the mount"
+    elif local.kind is Kind.MISSING:
         hint = "create it, so that it is clear whether it is a file or a directory"
+    else:
+        hint = "mount it read-only, with `:ro`, and it is deployed with each release"
+        is_fixable = local.kind is Kind.SMALL_FILE  # another one is probably for data
     refuse(mount, local, hint, is_fixable=is_fixable)

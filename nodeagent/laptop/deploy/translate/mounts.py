@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from operator import itemgetter
 
-from nodeagent.laptop.deploy.specs import FileSpec
+from nodeagent.laptop.deploy.specs import FileKind, FileSpec, LocalVolume
 from nodeagent.laptop.deploy.translate import files, local_paths
 from nodeagent.laptop.deploy.translate.entries import Entry, fields
+from nodeagent.laptop.deploy.translate.local_directories import LocalDirectories
+from nodeagent.laptop.deploy.translate.local_paths import Kind, LocalPath
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.services import FileReference
 
 SHARED_MEMORY = "/dev/shm"
 _PROPAGATIONS = ("rprivate", "private", "rshared", "shared", "rslave", "slave")
@@ -23,36 +27,46 @@ _TMPFS_DEFAULTS = (
 )
 
 
-def file_system(service: Entry) -> tuple[JsonObject, list[FileSpec]]:
-    """Return these fields of the container's spec, and the files that replace bind mounts."""
-    references = {kind: list(files.references(service, kind)) for kind in files.KINDS}
-    mounts, local_files = [], []
-    for mount in service["volumes"]:
-        target = mount["target"]
-        if target.is_reported:
-            continue
-        if not (target.value or "").startswith("/"):
-            mount.refuse("the target of a mount must be an absolute path")
-        elif not local_paths.is_local(mount):
-            mounts.append((mount, _mount(mount)))
-        elif replacement := local_paths.as_file(mount):
-            file, reference = replacement
-            local_files.append(file)
-            references[file.kind].append((mount, reference))
+@dataclass
+class FileSystem:
+    """What a service mounts."""
 
+    fields: JsonObject = field(default_factory=dict)  # of the container's spec
+    files: list[FileSpec] = field(default_factory=list)  # that replace bind mounts
+    volumes: list[LocalVolume] = field(default_factory=list)  # likewise
+
+
+def file_system(service: Entry, directories: LocalDirectories) -> FileSystem:
+    references = {kind: list(files.references(service, kind)) for kind in files.KINDS}
+    result, mounts, released, replacements = FileSystem(), [], [], []
+    for mount in filter(_has_target, service["volumes"]):
+        local = local_paths.local_path(mount) if local_paths.is_local(mount) else None
+        if local is None:
+            mounts.append((mount, _mount(mount)))
+        elif local.kind is Kind.DIRECTORY and directories.is_volume(local):
+            if volume := directories.as_volume(mount, local):
+                result.volumes.append(volume)
+                mounts.append((mount, _local_volume_mount(mount, volume)))
+        elif local.kind is Kind.DIRECTORY or (local.kind is Kind.ODD_FILE and mount["read_only"]):
+            released.append((mount, local))
+        elif replacement := local_paths.as_file(mount, local):
+            replacements.append((mount, replacement))
     mounts += _tmpfs_mounts(service)
-    _check_targets((entry, spec["Target"]) for entry, spec in mounts)
-    specs = {spec["Target"]: spec for _, spec in mounts}
-    if size := service["shm_size"].number():
-        options = {"SizeBytes": size, "Mode": 0o1777}
-        shared = {"Type": "tmpfs", "Target": SHARED_MEMORY, "TmpfsOptions": options}
-        specs.setdefault(SHARED_MEMORY, shared)  # as in Compose, a mount there takes precedence
-    result = fields(Mounts=list(specs.values()))
-    for kind, pairs in references.items():
-        _check_targets((entry, spec["File"]["Name"]) for entry, spec in pairs)
-        by_name = sorted((spec for _, spec in pairs), key=itemgetter(f"{kind.title()}Name"))
-        result |= fields(**{f"{kind.title()}s": by_name})
-    return result, local_files
+    _note_listed_files(mounts, [mount for mount, _ in replacements])
+
+    targets = _targets(mounts, released)
+    targets |= {mount["target"].value: True for mount, _ in replacements}
+    targets |= {FileReference(it).path: True for own in references.values() for _, it in own}
+    for mount, local in released:
+        if packed := directories.as_release(mount, local, targets):
+            mounts.append((mount, packed[0]))
+            replacements += [(mount, secret) for secret in packed[1]]
+    for mount, (file, reference) in replacements:
+        result.files.append(file)
+        references[file.kind].append((mount, reference))
+
+    result.fields = fields(Mounts=_mount_specs(service, mounts)) | _file_fields(references)
+    return result
 
 
 def required_paths(service: Entry) -> tuple[str, ...]:
@@ -63,6 +77,53 @@ def required_paths(service: Entry) -> tuple[str, ...]:
         if is_on_node and mount["source"] and mount["bind"]["create_host_path"].value is False:
             paths.append(mount["source"].value)
     return tuple(paths)
+
+
+def _has_target(mount: Entry) -> bool:
+    target = mount["target"]
+    is_absolute = (target.value or "").startswith("/")
+    if not (is_absolute or target.is_reported):
+        mount.refuse("the target of a mount must be an absolute path")
+    return is_absolute
+
+
+def _targets(
+    mounts: Sequence[tuple[Entry, JsonObject]], released: Sequence[tuple[Entry, LocalPath]]
+) -> dict[str, bool | None]:
+    """Return each target with whether it is a file. Only the nodes know that of their paths."""
+    targets = {spec["Target"]: None if spec.get("Type") == "bind" else False for _, spec in mounts}
+    return targets | {it["target"].value: local.kind is Kind.ODD_FILE for it, local in released}
+
+
+def _file_fields(references: Mapping[FileKind, Sequence[tuple[Entry, JsonObject]]]) -> JsonObject:
+    result: JsonObject = {}
+    for kind, pairs in references.items():
+        _check_targets((entry, spec["File"]["Name"]) for entry, spec in pairs)
+        by_name = sorted((spec for _, spec in pairs), key=itemgetter(f"{kind.title()}Name"))
+        result |= fields(**{f"{kind.title()}s": by_name})
+    return result
+
+
+def _mount_specs(service: Entry, mounts: Sequence[tuple[Entry, JsonObject]]) -> list[JsonObject]:
+    _check_targets((entry, spec["Target"]) for entry, spec in mounts)
+    specs = {spec["Target"]: spec for _, spec in mounts}
+    if size := service["shm_size"].number():
+        options = {"SizeBytes": size, "Mode": 0o1777}
+        shared = {"Type": "tmpfs", "Target": SHARED_MEMORY, "TmpfsOptions": options}
+        specs.setdefault(SHARED_MEMORY, shared)  # as in Compose, a mount there takes precedence
+    return list(specs.values())
+
+
+def _note_listed_files(mounts: Sequence[tuple[Entry, JsonObject]], listed: Sequence[Entry]) -> None:
+    """Up to 0.7.0, `--print-fixes` replaced a directory with a tmpfs and a mount for each file."""
+    for entry, spec in mounts:
+        is_replacement = spec.get("Type") == "tmpfs" and spec.get("ReadOnly")
+        prefix = f"{spec['Target']}/"
+        if is_replacement and any(each["target"].value.startswith(prefix) for each in listed):
+            entry.findings.notes.append(
+                f"Warning: {entry.place.file} lists the files of {spec['Target']}, so new ones are "
+                "not deployed. Remove those mounts and the tmpfs, and mount the directory with :ro."
+            )
 
 
 def _check_targets(targets: Iterable[tuple[Entry, str]]) -> None:
@@ -102,14 +163,22 @@ def _volume_fields(mount: Entry) -> JsonObject:
         options = fields(NoCopy=own["nocopy"].value or None, Labels=own["labels"].value or None)
         return fields(VolumeOptions=options or None)
     volume = mount.resource("volumes", mount["source"].value)
-    if volume is None:
-        return {}
+    return {} if volume is None else _named_volume_fields(own, volume)
+
+
+def _local_volume_mount(mount: Entry, volume: LocalVolume) -> JsonObject:
+    """It equals the mount in an override file, so that removing that file restarts nothing."""
+    spec = fields(Type="volume", Target=volume.target, ReadOnly=volume.is_read_only or None)
+    return spec | _named_volume_fields(mount["volume"], mount.root["volumes"][volume.key])
+
+
+def _named_volume_fields(own: Entry, volume: Entry) -> JsonObject:
     name, subpath = volume.scoped_name, own["subpath"].value
     is_local = volume["driver"].value in (None, "local") and not volume["external"]
     if is_local and not _VOLUME_NAME.fullmatch(name) and "{{" not in name:
         hint = "use two or more letters, digits, -, _ or ., and begin with a letter or a digit"
         volume.refuse(f"the Engine does not accept the name {name}", hint)
-    if option := mount.project.local_devices.get(volume.key):
+    if option := volume.project.local_devices.get(volume.key):
         message = f"driver_opts.{option} has a path on this computer, which the nodes do not have"
         hint = "write a path on the nodes in full, such as /srv/data; or remove driver_opts"
         volume["driver_opts"][option].refuse(message, hint)

@@ -20,7 +20,6 @@ from nodeagent.laptop.deploy.specs import (
 )
 from nodeagent.laptop.deploy.translate import (
     files,
-    local_directories,
     networks,
     ports,
     scheduling,
@@ -31,6 +30,7 @@ from nodeagent.laptop.deploy.translate.container import container_spec
 from nodeagent.laptop.deploy.translate.dependencies import awaited_to_complete, dependencies
 from nodeagent.laptop.deploy.translate.entries import Entry, Findings, dns_name_fault, fields
 from nodeagent.laptop.deploy.translate.keys import check_keys
+from nodeagent.laptop.deploy.translate.local_directories import LocalDirectories
 from nodeagent.laptop.deploy.translate.mounts import file_system, required_paths
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.volumes.mounts import SharedStorage
@@ -62,8 +62,8 @@ def examine(project: Project) -> tuple[StackSpecs, Findings]:
     check_keys(root)
     _check_not_empty(root)
     templates.check_names(root)
-    local_directories.refuse_all(root)
-    services, local_files = _services(root["services"])
+    directories = LocalDirectories(root)
+    services, local_files = _services(root["services"], directories)
     network_specs = networks.network_specs(root["services"])
     file_specs = [*_declared_files(root, services), *local_files]
     specs = StackSpecs(
@@ -74,6 +74,7 @@ def examine(project: Project) -> tuple[StackSpecs, Findings]:
         external_volumes=[each.scoped_name for each in root["volumes"] if each["external"]],
         inactive_services=[f"{project.name}_{key}" for key in project.inactive_services],
         notes=_notes(findings),
+        directories=directories.packer.images,
     )
     if findings.problems:
         # Only the cluster knows whether an external volume or a bind mount is local.
@@ -94,7 +95,9 @@ def _check_not_empty(root: Entry) -> None:
         root["services"].refuse("has no services", hint)
 
 
-def _services(entries: Entry) -> tuple[list[ServiceSpec], list[FileSpec]]:
+def _services(
+    entries: Entry, directories: LocalDirectories
+) -> tuple[list[ServiceSpec], list[FileSpec]]:
     """Return the services, and the files that replace their bind mounts."""
     stack = entries.project.name
     edges = dependencies(entries)
@@ -102,13 +105,13 @@ def _services(entries: Entry) -> tuple[list[ServiceSpec], list[FileSpec]]:
     links = networks.link_aliases(entries)
     published = ports.PublishedPorts(entries)
     services = []
-    local_files: dict[str, FileSpec] = {}
+    local_files: dict[tuple[str, str], FileSpec] = {}
     for entry in entries:
         is_implied_job = entry.key in awaited and not scheduling.is_job(entry)
-        mounts, own_files = file_system(entry)
-        local_files |= {file.name: file for file in own_files}
+        mounts = file_system(entry, directories)
+        local_files |= {(file.kind, file.name): file for file in mounts.files}
         attached = networks.attachments(entry, links)
-        container = container_spec(entry, networks.names_in(attached)) | mounts
+        container = container_spec(entry, networks.names_in(attached)) | mounts.fields
         spec = _service_spec(entry, container, attached, is_implied_job=is_implied_job)
         spec["EndpointSpec"] = published.endpoint_spec(entry)
         service = ServiceSpec(
@@ -121,6 +124,7 @@ def _services(entries: Entry) -> tuple[list[ServiceSpec], list[FileSpec]]:
             pull_policy=_pull_policy(entry["pull_policy"]),
             build_policy=_build_policy(entry),
             required_paths=required_paths(entry),
+            local_volumes=mounts.volumes,
         )
         services.append(service)
     return services, list(local_files.values())

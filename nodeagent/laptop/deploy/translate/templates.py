@@ -49,6 +49,8 @@ def check_names(root: Entry) -> None:
         for mount in service["volumes"]:
             if not local_paths.is_local(mount):
                 in_mounts += [mount["source"], mount["target"], *mount["volume"]["labels"]]
+            elif local_paths.local_path(mount).kind is not local_paths.Kind.SMALL_FILE:
+                in_mounts.append(mount["target"])
     for volume in root["volumes"]:
         in_mounts += [volume["name"], *volume["labels"], *volume["driver_opts"]]
     for entry in in_mounts:

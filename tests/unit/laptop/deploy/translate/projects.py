@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,12 @@ def write(path: str, content: str | bytes, mode: int = 0o644) -> Path:
     file.write_bytes(content.encode() if isinstance(content, str) else content)
     file.chmod(mode)
     return file
+
+
+def track(*paths: str) -> None:
+    """Make the working directory a repository, in which git tracks these paths."""
+    subprocess.run(["git", "init", "--quiet"], check=True)
+    subprocess.run(["git", "--literal-pathspecs", "add", "--force", *paths], check=True)
 
 
 def project(*texts: str, **variables: str) -> Project:

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
 
 import pytest
 
 from nodeagent.laptop.deploy.translate.fixes import override_file
+from nodeagent.machine.image_store.references import directory_path
 from tests.unit.expect import assert_golden
-from tests.unit.laptop.deploy.translate.projects import field, problems, project, specs, web, write
+from tests.unit.laptop.deploy.translate.projects import (
+    field,
+    problems,
+    project,
+    specs,
+    track,
+    web,
+    write,
+)
 
 SHOP = """\
 services:
@@ -23,7 +30,7 @@ services:
       - ./uploads:/data
       - ./site.conf:/etc/site.conf
       - ${HOME}/.netrc:/root/.netrc
-      - ./conf.d:/etc/conf.d:ro
+      - ./conf.d:/etc/conf.d
       - /etc/localtime:/etc/localtime:ro
   db:
     image: db:1
@@ -43,16 +50,16 @@ def sources(stack, service="web"):
 
 
 def test_the_override_explains_each_change_and_makes_the_stack_deployable():
-    for path in ("uploads/a.png", "site.conf", "conf.d/a", "conf.d/b/c", "postgres/PG_VERSION"):
+    for path in ("site.conf", "conf.d/a", "conf.d/b/c"):
         write(path, "text")
+    track("conf.d")
     write("../home/.netrc", "text", 0o600)
     assert_golden("deploy-print-fixes.yaml", override_file(project(SHOP, PASSWORD="secret")))
     stack = fixed(SHOP, PASSWORD="secret")
     assert sources(stack)["/data"] == sources(stack, "db")["/uploads"]
     assert sources(stack)["/etc/localtime"] == "/etc/localtime"
-    assert [each["File"]["Name"] for each in field(stack, "Configs")] == [
-        *("/etc/conf.d/a", "/etc/conf.d/b/c", "/etc/site.conf")
-    ]
+    assert sources(stack)["/etc/conf.d"] == directory_path(*stack.directories)
+    assert [each["File"]["Name"] for each in field(stack, "Configs")] == ["/etc/site.conf"]
     assert [each["File"]["Name"] for each in field(stack, "Secrets")] == ["/root/.netrc"]
     ports = field(stack, "EndpointSpec.Ports")
     assert [(each["PublishedPort"], each["PublishMode"]) for each in ports] == [
@@ -80,12 +87,22 @@ def test_paths_of_an_included_file_are_relative_to_the_project():
     assert sources(stack)["/data"].startswith("shop_part-data-")
 
 
-def test_a_missing_file_does_not_become_a_volume():
-    text = web("volumes: ['./app.yml:/etc/app.yml', './conf.d:/etc/conf.d', './a.org:/www']")
-    override = override_file(project(text))
-    assert "create it before you deploy" in " ".join(override.replace("#", "").split())
-    write("app.yml", "text")
-    assert list(sources(specs(text, override))) == ["/etc/conf.d", "/www"]
+def test_a_directory_with_files_is_never_replaced_with_a_volume():
+    write("app/main.go", "package main")
+    assert "# No changes." in override_file(project(web("volumes: ['./app:/app']")))
+
+
+def test_further_fixes_are_not_saved_over_the_first():
+    first = override_file(project(web("cpu_shares: 1")))
+    second = override_file(project(web("cpu_shares: 1, cpuset: '0'"), first))
+    assert "cpu_shares" not in second
+    assert "deploy CLUSTER compose.yaml swarm.yaml swarm-2.yaml\n" in second
+    assert "save them as swarm-2.yaml" in " ".join(second.replace("#", "").split())
+
+
+def test_the_file_that_the_shell_has_emptied_for_the_output_is_suggested():
+    write("swarm.yaml", "")
+    assert "compose.yaml swarm.yaml\n" in override_file(project(web("cpu_shares: 1")))
 
 
 @pytest.mark.parametrize(
@@ -102,36 +119,20 @@ def test_keys_that_only_tune_a_service_are_removed(text):
     fixed(text)
 
 
-def test_init_scripts_still_run_although_their_directory_is_writable():
-    write("init/1.sql", "CREATE TABLE a ();")
-    stack = fixed(web("volumes: ['./init:/docker-entrypoint-initdb.d']"))
-    assert [each["File"]["Name"] for each in field(stack, "Configs")] == [
-        "/docker-entrypoint-initdb.d/1.sql"
-    ]
-
-
-def test_a_writable_directory_of_settings_is_deployed_once_it_is_read_only():
-    write("caddy/Caddyfile", "example.com")
-    [problem] = problems(web("volumes: ['./caddy:/etc/caddy']"))
-    assert "add `:ro`" in problem.hint
-    [file] = fixed(web("volumes: ['./caddy:/etc/caddy:ro']")).files
-    assert file.content == b"example.com"
-
-
 @pytest.mark.parametrize(
     ("mounts", "files"),
     [
         pytest.param(["${HOME}/app/data:/data"], [], id="home directory"),
         pytest.param(["~/data:/data"], [], id="tilde"),
         pytest.param(["${HOME}/app.yml:/app.yml"], [], id="missing file in the home directory"),
-        pytest.param(["./www:/www:ro", "./www/challenge:/challenge"], ["www/a"], id="nested"),
-        pytest.param(["./data:/data", "./data/db:/db"], [], id="nested data"),
         pytest.param(["./default.vcl:/etc/varnish/default.vcl"], [], id="unusual suffix"),
         pytest.param(["./init:/docker-entrypoint-initdb.d"], [], id="missing scripts"),
         pytest.param(["./site:/site:ro"], [], id="nothing to read"),
-        pytest.param(["./site:/site:ro"], [f"site/{n}.png" for n in range(11)], id="many files"),
-        pytest.param([".:/app"], ["main.py"], id="source code"),
-        pytest.param(["./sites:/etc/nginx/sites"], ["sites/default"], id="settings"),
+        pytest.param(["./app.yml:/config"], [], id="missing file"),
+        pytest.param(["./.env:/app/.env"], [], id="missing hidden file"),
+        pytest.param(
+            ["~/.ssh:/keys:ro"], ["../home/.ssh/config"], id="files in the home directory"
+        ),
     ],
 )
 def test_no_empty_volume_replaces_a_path_that_may_be_for_something_else(mounts, files):
@@ -185,22 +186,9 @@ def test_a_file_without_problems_gets_an_override_that_changes_nothing():
     assert fixed(web()).services[0].spec == specs(web()).services[0].spec
 
 
-def test_the_printed_command_copies_a_directory(tmp_path):
-    write("my files/a/b", "text")
-    (tmp_path / "volume").mkdir()
-    override = override_file(project(web(f"volumes: ['./my files:{tmp_path}/volume']")))
-    command = "\n".join(re.findall(r"# {3,}(tar .*|nodeagent exec .*)", override))
-    write(
-        "bin/nodeagent", '#!/bin/sh\n[ "$1 $3 $4" = "exec shop_web --" ] && shift 4 && "$@"', 0o755
-    )
-    subprocess.run(["sh", "-c", command], env={"PATH": f"bin:{os.environ['PATH']}"}, check=True)
-    assert (tmp_path / "volume/a/b").read_text() == "text"
-
-
 @pytest.mark.parametrize(
     ("text", "replaced"),
     [
-        ("    volumes:\n      - ./data:/data\n", "- ./data:/data"),
         ('    ports:\n      - "127.0.0.1:69:69/udp"\n', '- "127.0.0.1:69:69/udp"'),
         ('    ports:\n      - "25:25"\n', '- "25:25"'),
         ("    volumes: [data:/data]\n", ""),

@@ -265,9 +265,9 @@ def test_a_dependency_that_is_not_required_may_be_missing():
         (web("", "secrets: {a: {file: large}}"), "smaller than 500 KiB"),
         (web("", "secrets: {a: {}}"), "has no content"),
         (web("", "configs: {a: {content: a, name: a_}}"), "does not accept the name a_"),
-        (web("volumes: ['./empty:/a:ro']"), "not empty"),
+        (web("volumes: ['./empty:/a']"), "mount it read-only"),
         (web('volumes: ["./a\\0:/a"]'), "path on this computer"),
-        (web("volumes: ['./large:/a:ro']"), "smaller than 500 KiB"),
+        (web("volumes: ['./large:/a']"), "mount it read-only"),
         (web("volumes: ['./app.db:/app/app.db']"), "a volume cannot be one file"),
         (web("volumes: ['./a.conf:/a.conf:ro']"), "./a.conf does not exist"),
         (
