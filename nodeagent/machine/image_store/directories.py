@@ -121,7 +121,11 @@ def _unpack(digest: str, source: str, root: Path) -> None:
 
 
 def _extract(archive: tarfile.TarFile, member: tarfile.TarInfo, root: Path) -> None:
-    """Python 3.10's own extraction writes outside `root`, and creates devices and setuid files."""
+    """Python 3.10's own extraction writes outside `root`, and creates devices and setuid files.
+
+    A file gets the current time. Layers have a fixed one, with which a web server would answer
+    "not modified" for a changed file.
+    """
     _require_room(root, member.size)
     path = _path_of(member, root)
     mode = member.mode & 0o777
@@ -140,7 +144,6 @@ def _extract(archive: tarfile.TarFile, member: tarfile.TarInfo, root: Path) -> N
                 _require_room(root, len(chunk))
                 file.write(chunk)
         path.chmod(mode)
-        os.utime(path, (member.mtime, member.mtime))
     else:
         raise ValueError(f"{member.name!r} is not a file, a directory or a symbolic link")
 

@@ -81,7 +81,8 @@ def test_containers_can_read_it_and_users_of_the_node_cannot(store):
     program = Path(directory_path(digest), "bin/run")
     modes = [stat.S_IMODE(path.stat().st_mode) for path in (program, *list(program.parents)[:3])]
     assert modes == [0o755, 0o755, 0o755, 0o700]
-    assert (program.stat().st_mtime, program.stat().st_uid) == (1234, os.getuid())
+    assert program.stat().st_uid == os.getuid()
+    assert program.stat().st_mtime > 1234  # or browsers would keep an earlier release's file
 
 
 @pytest.mark.parametrize(
@@ -93,7 +94,6 @@ def test_containers_can_read_it_and_users_of_the_node_cannot(store):
         pytest.param(lambda out: archive(link(".", out), entry("kept", b"x")), id="root is a link"),
         pytest.param(lambda out: archive(link("a", out / "kept", tarfile.LNKTYPE)), id="hard link"),
         pytest.param(lambda _: archive(entry("a", type=tarfile.CHRTYPE)), id="device"),
-        pytest.param(lambda _: archive(entry("a", mtime=10**30)), id="impossible time"),
         pytest.param(lambda _: archive(entry("a", b"x" * 5000))[:2048], id="cut off"),
         pytest.param(lambda _: b"no archive" * 100, id="no archive"),
     ],
