@@ -63,7 +63,7 @@ def add_to(commands: Any) -> None:
         "--env-file", type=Path, action="append", default=[], metavar="FILE", help=about
     )
     parser.add_argument("--json", action="store_true", help="with --plan: print JSON")
-    about = "print an override file that replaces what a Swarm cannot do, such as mounting ./data"
+    about = "print an override file that replaces what a Swarm cannot do, such as cpu_shares"
     parser.add_argument("--print-fixes", action="store_true", help=about)
     add_switch_option(parser)
     about = "run N replicas of a service, whatever the file says; 0 stops it; can be repeated"
