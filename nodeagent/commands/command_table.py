@@ -246,6 +246,9 @@ INTERNAL_COMMANDS = {
     "going-down": Command(
         "internal_commands", "drain this node during its shutdown; systemd runs it"
     ),
+    "serve-images": Command(
+        "internal_commands", "serve the cluster's images; nodeagent-images.service runs it"
+    ),
     "repair-fdb": Command(
         "internal_commands", "restore missing VXLAN forwarding (FDB) entries; the agent runs it"
     ),

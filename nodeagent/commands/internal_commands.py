@@ -76,6 +76,7 @@ def add_to(commands: Any) -> None:
     add("heartbeat-here", run_heartbeat_here)
     add("explain-failures", run_explain_failures, "nodeagent explain-failures")
     add("repair-fdb", run_repair_fdb)
+    add("serve-images", run_serve_images, "systemctl start nodeagent-images.socket")
 
 
 def _load_spec(arguments: argparse.Namespace) -> Spec:
@@ -393,6 +394,17 @@ def run_explain_failures(_arguments: argparse.Namespace) -> int:
         print(answer(sys.stdin.read()))
     except ValueError as error:
         raise HostError("read", "the Swarm's state", error) from error
+    return Exit.OK
+
+
+def run_serve_images(_arguments: argparse.Namespace) -> int:
+    """Return 0 when no image has been requested for a while."""
+    if os.environ.get("LISTEN_PID") != str(os.getpid()):  # sd_listen_fds(3)
+        command = f"systemctl start {paths.IMAGES_SOCKET_UNIT}"
+        raise RefusedError("only systemd can run this command:", command)
+    from nodeagent.machine.image_store import endpoint
+
+    endpoint.run()
     return Exit.OK
 
 

@@ -309,6 +309,7 @@ PORTS_TABLES = ("nodeagent", "nodeagent_held")  # nftables tables, generated fro
 
 ENGINE_SOCKET = Path("/run/docker.sock")
 SWARM_CONTROL_SOCKET = Path("/run/docker/swarm/control.sock")  # only a manager has it
+IMAGES_SOCKET = Path("/run/nodeagent-images.sock")  # of IMAGES_SOCKET_UNIT; only for root
 SYSTEM_ENGINE_SOCKET = Path("/run/nodeagent-engine/docker.sock")
 
 

@@ -175,6 +175,10 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
             paths.RESTORE_FILES,
             Path(paths.USER_DATA_FILES),
         ),
+        "clones would contain the cluster's applications": (
+            paths.IMAGE_STORE,
+            paths.RELEASE_DIRECTORIES,
+        ),
         "clones would claim to be this node": (
             paths.SPEC,
             paths.ORIGINALS / f"{paths.SPEC.name}.*",

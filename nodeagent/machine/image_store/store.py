@@ -80,12 +80,12 @@ class ClusterImages:
         named = {f"sha256:{path.name}" for path in self._blobs.glob("*")}
         return set(filter(DIGEST.fullmatch, named))
 
-    def read(self, digest: str) -> Iterator[bytes]:
+    def read(self, digest: str, chunk_bytes: int = CHUNK_BYTES) -> Iterator[bytes]:
         """Yield a blob as `verified` does. A damaged one is deleted, to be fetched again."""
         path = self.path(digest)
         with path.open("rb") as file:
             try:
-                yield from verified(digest, iter(lambda: file.read(CHUNK_BYTES), b""))
+                yield from verified(digest, iter(lambda: file.read(chunk_bytes), b""))
             except DamagedBlob:
                 path.unlink(missing_ok=True)
                 raise

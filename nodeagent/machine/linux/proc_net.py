@@ -95,6 +95,16 @@ def parse_stalled_queues(table: str) -> dict[tuple[int, int], int]:
     }
 
 
+def parse_clients(table: str, server: tuple[str, int]) -> dict[int, tuple[str, int]]:
+    """Return the address and port of each socket that is connected to `server`, by its inode."""
+    clients = {}
+    rows = re.findall(rf"{_ROW.pattern}(?:\S+ +){{5}}([1-9]\d*) ", table)
+    for address, port, peer_address, peer_port, _, inode in rows:
+        if (str(_parse_address(peer_address)), int(peer_port, 16)) == server:
+            clients[int(inode)] = (str(_parse_address(address)), int(port, 16))
+    return clients
+
+
 def parse_listeners(table: str, protocol: str) -> list[Socket]:
     """Return the sockets on which a container's programs listen."""
     return [

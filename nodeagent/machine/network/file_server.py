@@ -2,7 +2,8 @@
 
 This is how new machines download the program and Consul's image from the servers of their cluster.
 The client knows the digest and verifies it, so neither side has to trust the other, and nothing is
-encrypted.
+encrypted. A TLS connection is for the cluster's images, and is passed to the process that serves
+them, `machine/image_store/endpoint.py`.
 
 It runs in background threads, which share only `candidate_paths` with the agent. Python's own HTTP
 server would take 0.4 MB of the agent's memory.
@@ -14,12 +15,14 @@ import contextlib
 import os
 import re
 import socket
+import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from time import monotonic
 
+from nodeagent.core import paths
 from nodeagent.core.errors import as_host_error
 
 TCP_NOTSENT_LOWAT = 25  # linux/tcp.h; `socket` lacks it in portable builds of Python
@@ -221,7 +224,10 @@ class FileServer:
     def _send_file(self, client: ClientConnection) -> None:
         """Send the file whose digest is the path; 404 for any other path."""
         connection = client.connection
-        path = self._requested_file(_receive_request(connection))
+        if is_tls(connection):
+            _hand_over(client)
+            return
+        path = self._requested_file(receive_request(connection))
         if path is None:
             connection.sendall(NOT_FOUND)
             return
@@ -246,7 +252,22 @@ class FileServer:
         return None
 
 
-def _receive_request(connection: socket.socket) -> bytes:
+def is_tls(connection: socket.socket) -> bool:
+    """Whether the client begins with a TLS handshake (RFC 8446, 5.1); nothing is consumed."""
+    return connection.recv(1, socket.MSG_PEEK) == b"\x16"
+
+
+def _hand_over(client: ClientConnection) -> None:
+    """Send the connection's descriptor and the client's address to nodeagent-images.service."""
+    descriptor = client.connection.fileno().to_bytes(4, sys.byteorder)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as service:
+        service.settimeout(MAX_LAG_S)
+        service.connect(str(paths.IMAGES_SOCKET))
+        rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, descriptor)
+        service.sendmsg([client.address.encode()], [rights])
+
+
+def receive_request(connection: socket.socket) -> bytes:
     """Return a request with its headers, or as much of it as arrives."""
     request = b""
     while b"\r\n\r\n" not in request and len(request) < MAX_REQUEST_BYTES:
