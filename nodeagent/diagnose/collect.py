@@ -53,6 +53,7 @@ UNIT_NAMES = (
     paths.IDENTITY_UNIT,
     paths.DNS_UNIT,
     paths.METADATA_BLOCK_UNIT,
+    paths.IMAGES_SOCKET_UNIT,
     paths.SHUTDOWN_DRAIN_UNIT,
     paths.CONSUL_UNIT,
     paths.SYSTEM_ENGINE_UNIT,

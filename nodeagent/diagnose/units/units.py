@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent.agent.converge.units import unmask_command
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.collect import CLOCK, MODE, SPEC, STATUS, UNITS, since_boot_s
 from nodeagent.diagnose.consul.facts import CONSUL_FILES, exit_reason
@@ -164,6 +164,19 @@ def _check_network_units(facts: Facts) -> Iterator[Finding]:
         has_failed = properties.get("ActiveState") == "failed"
         if has_failed or properties.get("LoadState") == "masked":
             yield from _check_unit(facts, unit, name, explains)
+    yield from _check_images_socket(facts)
+
+
+def _check_images_socket(facts: Facts) -> Iterator[Finding]:
+    """The agent's unit starts the socket. Only services with the cluster's own images need it."""
+    unit = paths.IMAGES_SOCKET_UNIT
+    state = facts[UNITS].get(unit, {}).get("ActiveState")
+    if state in ("inactive", "failed") and facts.is_active(paths.AGENT_UNIT):
+        yield warning(
+            cause=f"{unit} is {state}: the Engine cannot pull the images that `deploy` has sent",
+            fix=(safe(shell_command("systemctl", "start", unit)),),
+            look=(f"journalctl -b -u {unit}", f"ss -lntp 'sport = {port_numbers.FILES_PORT}'"),
+        )
 
 
 def _check_resolved(facts: Facts) -> Iterator[Finding]:

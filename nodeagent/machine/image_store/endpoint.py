@@ -88,7 +88,8 @@ class Endpoint:
             next_check_s = self._peers.disconnect_lagging()
             self._engine_threads = [each for each in self._engine_threads if each.is_alive()]
             was_idle = next_check_s is None and not self._engine_threads
-            ready, _, _ = select.select([listener, handover], [], [], next_check_s or IDLE_S)
+            timeout_s = min(next_check_s or IDLE_S, IDLE_S)
+            ready, _, _ = select.select([listener, handover], [], [], timeout_s)
             if was_idle and not ready:
                 return
             if listener in ready:

@@ -612,6 +612,12 @@ CASES = (
         },
     ),
     Case(
+        "images-socket-stopped",
+        "unit.network",
+        "nodeagent-images.socket is inactive",
+        {"units": with_(**{paths.IMAGES_SOCKET_UNIT: STOPPED})},
+    ),
+    Case(
         "dns-unit-failed",
         "unit.network",
         "the unit for DNS does not start: Failed at step USER",
