@@ -1,1 +1,1 @@
-"""Tests of nodeagent/laptop/deploy/complete/."""
+"""Tests of nodeagent/laptop/deploy/build/."""
