@@ -7,9 +7,10 @@ import io
 import sys
 import zlib
 from collections.abc import Iterator, Sequence
-from typing import IO, Any, NamedTuple
+from typing import IO, Any
 
 from nodeagent.core import paths
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.data_on_node import ensure_image
 from nodeagent.machine.image_store import manifests
 from nodeagent.machine.image_store.directories import unpack_directories
@@ -19,7 +20,8 @@ from nodeagent.machine.image_store.store import CHUNK_BYTES, ClusterImages
 LENGTH_BYTES = 4  # before each chunk of a layer; a length of 0 ends the layer
 
 
-class Inventory(NamedTuple):
+@frozen_dataclass
+class Inventory:
     missing: list[str]  # layers
     digests: list[str]  # of the images, in their order; "" for one that lacks a layer
     room: int  # in bytes

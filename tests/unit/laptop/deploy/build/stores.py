@@ -3,6 +3,7 @@
 import contextlib
 import io
 import threading
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -68,7 +69,7 @@ class Stores(FakeSsh):
 
     def reserve(self, node, *arguments):
         found = upload_on_node.reserve(*arguments)
-        return found._replace(room=self.room.get(node, found.room))
+        return replace(found, room=self.room.get(node, found.room))
 
     def prepare(self, node, images, directories, _servers):
         self.prepared[node] = [*images, *directories]
