@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from nodeagent.core import paths
+from nodeagent.machine.image_store import references
 from tests import programs
 
 UNITS = Path(__file__).parents[3] / "systemd"
@@ -85,6 +87,7 @@ def test_systemd_would_have_found_a_mistake(root: Path) -> None:
         pytest.param("nodeagent-consul.service", 1.9, id="consul"),
         pytest.param("nodeagent-guard.service", 1.5, id="guard"),
         pytest.param("nodeagent-dns.service", 1.9, id="dns"),
+        pytest.param("nodeagent-images.service", 2.5, id="images"),
     ],
 )
 def test_its_exposure_stays_low(name: str, at_most: float) -> None:
@@ -123,6 +126,16 @@ def test_the_address_for_dns_is_up_before_anything_that_runs_containers_or_asks_
     wanted = {"docker.service", "nodeagent-engine.service", "nodeagent-consul.service"}
     assert set(unit["Unit"]["Before"].split()) == wanted
     assert set(unit["Unit"]["After"].split()) == {"systemd-resolved.service", "dbus.socket"}
+
+
+def test_the_socket_for_images_starts_with_or_without_the_agent_and_never_gives_up() -> None:
+    for name in (paths.AGENT_UNIT, paths.IDENTITY_UNIT):
+        assert paths.IMAGES_SOCKET_UNIT in Unit(name)["Unit"]["Wants"].split()
+    socket = Unit(paths.IMAGES_SOCKET_UNIT)["Socket"]
+    assert socket["ListenStream"] == references.REGISTRY
+    assert (socket["ListenDatagram"], socket["SocketMode"]) == (str(paths.IMAGES_SOCKET), "0600")
+    assert socket["TriggerLimitIntervalSec"] == "0"
+    assert Unit("nodeagent-images.service")["Unit"]["StartLimitIntervalSec"] == "0"
 
 
 def test_the_guard_alone_can_change_the_network_and_nothing_else() -> None:

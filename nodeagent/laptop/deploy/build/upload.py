@@ -51,6 +51,7 @@ class Upload:
         """Return each image's digest, by the same key, when all servers that answer have it."""
         if not images:
             return {}
+        self._refuse_without_security()
         self._refuse_old_nodes()
         configs = [image.configs for image in images.values()]
         found = self._on_servers(lambda it: it.call(upload_on_node.reserve, self.lease, configs))
@@ -103,6 +104,14 @@ class Upload:
         self.cluster.on_each(
             lambda it: self._node(it).call(upload_on_node.end_lease, self.lease), leased
         )
+
+    def _refuse_without_security(self) -> None:
+        if self.cluster.directory.has_security_off():
+            raise RefusedError(
+                "a cluster with `security: off` cannot keep the images and directories of a "
+                "project, because its nodes have no certificates to identify each other: push "
+                "an image with these files to a registry, and name it in the service's `image`"
+            )
 
     def _refuse_old_nodes(self) -> None:
         """Only a cluster's first upload asks, since that needs a login to every node."""

@@ -29,7 +29,9 @@ class Inventory:
 
 def can_pull() -> bool:
     """Whether this node's release serves the cluster's images to its Engine."""
-    return (paths.UNITS / paths.IMAGES_SOCKET_UNIT).exists()
+    # The socket's own unit is still there after a downgrade.
+    agent_unit = paths.UNITS / paths.AGENT_UNIT
+    return agent_unit.exists() and paths.IMAGES_SOCKET_UNIT in agent_unit.read_text("utf-8")
 
 
 def reserve(lease: str, images: Sequence[Sequence[str]]) -> Inventory:

@@ -48,7 +48,7 @@ class Stores(FakeSsh):
         self.prepared, self.said = {}, Said()
         self.cut_at = None  # the number of bytes after which a connection breaks
         self._here = threading.local()
-        directory = Mock(path=Path("demo"))
+        directory = Mock(path=Path("demo"), has_security_off=lambda: False)
         self.cluster = RemoteCluster(directory, machines, self, FakeClock(), self.said.append)
         monkeypatch.setattr(RemoteCluster, "shell", self)
         monkeypatch.setattr(upload_on_node, "ClusterImages", lambda: self.of[self._here.name])

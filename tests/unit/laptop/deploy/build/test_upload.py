@@ -94,6 +94,13 @@ def test_a_node_that_cannot_pull_is_named_with_the_upgrade(stores):
     assert as_text(raised.value.advice).endswith("nodeagent push demo --upgrade")
 
 
+def test_nothing_is_sent_to_a_cluster_without_certificates(stores):
+    stores.cluster.directory.has_security_off = lambda: True
+    with pytest.raises(RefusedError, match="security: off"):
+        upload(stores).send({"a": local_image(CODE)})
+    assert stores.of["s1"].digests() == set()
+
+
 def test_a_collection_spares_an_upload_until_it_is_finished(stores):
     running = upload(stores)
     digest = running.send({"a": local_image(BASE, CODE)})["a"]
