@@ -30,6 +30,7 @@ from nodeagent.laptop.push.plan import PLAN_ENDING
 from nodeagent.laptop.ssh.installer_on_node import print_uploaded_backup
 from nodeagent.laptop.volumes import restic_credentials
 from nodeagent.machine.backup.tools import BackupTools
+from nodeagent.machine.image_store.references import stored_digests
 from nodeagent.machine.ssh import remote_node
 from nodeagent.machine.volumes.remote_restic import RemoteRestic
 from nodeagent.machine.volumes.restic import packages_for, temporary_file
@@ -345,6 +346,11 @@ class ClusterRestore:
         say = self.bootstrap.say
         for line in (*backup_list.describe_backup(source.backup), *volume_lines):
             say(one_line(line) if not line.startswith(" ") else line)
+        services = source.backup.services.values()
+        stacks = sorted({it.stack or it.name for it in services if stored_digests(it.spec)})
+        if stacks and not self._address(source):
+            say("Without backup storage, the images and directories of `deploy` are lost.")
+            say(one_line(f"These stacks will have to be deployed again: {', '.join(stacks)}"))
         if not self.is_rehearsal:
             return
         say(REHEARSAL_NOTE.format(name=self.request.name))

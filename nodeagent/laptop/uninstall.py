@@ -119,7 +119,8 @@ def describe_uninstall(cluster: RemoteCluster, states: Mapping[Target, NodeState
     if not cluster.directory.is_rehearsal():
         paragraphs.append(
             f"A last backup of the cluster is saved in {last_backup.folder(cluster.directory)}, "
-            "without the data of volumes. Then the backups on the nodes are deleted."
+            "without the data of volumes, and without the images and directories that `deploy` has "
+            "sent. Then those images and directories, and the backups on the nodes, are deleted."
         )
     if unlisted := find_unlisted_nodes(cluster, node_state.servers_in(states)):
         paragraphs.append(

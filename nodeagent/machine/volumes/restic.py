@@ -141,17 +141,26 @@ class Restic:
         self._run("list", "snapshots", timeout_s=OPEN_TIMEOUT_S)
 
     def back_up(
-        self, path: Path, host: str, at: float, tags: Iterable[str], parent_id: str = ""
+        self,
+        path: Path,
+        host: str,
+        at: float,
+        tags: Iterable[str],
+        parent_id: str = "",
+        *,
+        siblings: Sequence[str] = (),
     ) -> tuple[BackupResult, bool]:
         """Back up a file or directory under its base name; also return whether all was readable.
 
-        Files that seem unchanged since the snapshot `parent_id` are not read again.
+        Files that seem unchanged since the snapshot `parent_id` are not read again. `siblings` are
+        the names of more files in the same directory.
         """
         timestamp = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(at))
         options = [f"--host={host}", f"--time={timestamp}", *(f"--tag={tag}" for tag in tags)]
         options.append(f"--parent={parent_id}" if parent_id else "--force")
         code, output = self._call(
             *("backup", "--json", "--quiet", "--cleanup-cache", *options, "--", path.name),
+            *siblings,
             directory=path.parent,
             allowed_codes=(0, _SOME_FILES_UNREAD),
         )

@@ -3,6 +3,7 @@
 - backup_names.py: the names of backup files and repositories, and the repositories' passwords.
 - contents.py: the contents of a cluster backup.
 - storage.py: the restic repositories, and the tags of their snapshots.
+- image_repository.py: the repository with the images that the cluster backups need.
 - backup_volumes.py: which volumes are backed up, and which a restore needs.
 - choice.py: which backups a restore uses.
 - restore_source.py: the checks of a cluster backup before it is restored.

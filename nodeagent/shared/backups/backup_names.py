@@ -18,6 +18,7 @@ from collections.abc import Collection
 from nodeagent.spec.cluster_secrets import ServerSecrets
 
 CLUSTER_REPOSITORY = "cluster"  # holds the cluster backups; no node's repository has such a name
+IMAGE_REPOSITORY = "images"  # holds the images and directories that the cluster backups need
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 _FILE_NAME = re.compile(r"[a-z0-9-]+-(\d{8}T\d{6}Z)-[0-9a-f]{12}\.backup")
 

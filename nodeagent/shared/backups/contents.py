@@ -15,12 +15,14 @@ from nodeagent.core import json_records, json_text
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.backup.tools import BackupTools
+from nodeagent.machine.image_store.references import stored_digests
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Pki
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import old_backups
 from nodeagent.shared.records.backup_records import FormerNode
+from nodeagent.shared.records.release_records import RELEASE_LABEL, service_specs
 from nodeagent.shared.records.volume_records import RepositoryRecord
 from nodeagent.shared.volumes.mounts import SharedStorage
 from nodeagent.spec.cluster_secrets import Secrets, ServerSecrets
@@ -82,6 +84,16 @@ class Backup:
     @property
     def services(self) -> dict[str, SwarmService]:
         return {name: SwarmService(each) for name, each in self.objects_by_name("service").items()}
+
+    @property
+    def images(self) -> list[str]:
+        """The digests of the images and directories that its services and releases need."""
+        services = self.services.values()
+        specs = [spec for each in services for spec in (each.spec, each.previous or {})]
+        for config in self.objects_by_name("config").values():
+            if RELEASE_LABEL in (config["Spec"].get("Labels") or {}):
+                specs += service_specs(config["Spec"].get("Data", ""))
+        return sorted(set().union(*map(stored_digests, specs)))
 
     def objects_by_name(self, kind: str) -> dict[str, JsonObject]:
         """Return the Swarm objects of one of OBJECT_KINDS, by their names."""

@@ -1,9 +1,9 @@
 """The storage below `backups.volumes.repository`: its restic repositories and their snapshots.
 
-Each machine has a repository for its volumes, and one more repository holds the cluster backups.
-restic cannot list repositories, so each snapshot of a cluster backup lists the others in its tags.
-Everything else that a restore relies on is stored in tags too, so the storage and secrets.json are
-enough to list all backups.
+Each machine has a repository for its volumes, one more repository holds the cluster backups, and
+another one their images. restic cannot list repositories, so each snapshot of a cluster backup
+lists those of the machines in its tags. Everything else that a restore relies on is stored in tags
+too, so the storage and secrets.json are enough to list all backups.
 
 Every later release must be able to read these tags. Add new tags, but never change existing ones.
 """
@@ -53,6 +53,7 @@ class ClusterBackup:
     restored_at: float = 0.0  # when its cluster was restored; 0: that was created
     serial: int = 0  # as `VolumeBackup.serial`
     repositories: tuple[str, ...] = ()  # those that its cluster knew
+    images: tuple[str, ...] = ()  # the digests of the images and directories that it needs
 
 
 @frozen_dataclass
@@ -97,6 +98,15 @@ def cluster_tags(manifest: BackupManifest, size: int, serial: int) -> list[str]:
         "repository": manifest.repository_names,
     }
     return _tags(values)
+
+
+def image_tags(digests: Iterable[str]) -> list[str]:
+    """Return the tags for the images that a snapshot contains, or that its cluster backup needs."""
+    return _tags({"image": [digest.removeprefix("sha256:") for digest in digests]})
+
+
+def images_of(snapshot: Snapshot) -> tuple[str, ...]:
+    return tuple(f"sha256:{value}" for value in _values(snapshot, "image"))
 
 
 def _tags(values: Mapping[str, Iterable[object]]) -> list[str]:
@@ -154,6 +164,7 @@ def _cluster_backup(snapshot: Snapshot) -> ClusterBackup:
         restored_at=_number(snapshot, "restored-at"),
         serial=_number(snapshot, "serial"),
         repositories=_values(snapshot, "repository"),
+        images=images_of(snapshot),
     )
 
 

@@ -199,6 +199,11 @@ class KvKeys:
         return f"{self.prefix}volumes/maintenance"
 
     @property
+    def image_maintenance(self) -> str:
+        """The same for the repository that holds their images."""
+        return f"{self.prefix}volumes/image-maintenance"
+
+    @property
     def balance(self) -> str:
         """The servers' progress in rebalancing tasks: see agent/features/drain/moves.py."""
         return f"{self.prefix}swarm/balance"

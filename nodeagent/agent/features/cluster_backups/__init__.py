@@ -2,6 +2,7 @@
 
 - schedule.py runs in the agent, and starts the job when it has work.
 - backup_job.py takes backups, replicates them and sends them off-site.
+- image_backups.py copies their images to the storage, and fetches them from there.
 - retention.py decides which backups are kept.
 - listing.py builds the list that `nodeagent backup` prints.
 - cluster_restore.py restores a whole cluster on new servers.

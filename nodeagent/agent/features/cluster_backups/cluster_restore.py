@@ -2,8 +2,9 @@
 
 1. A server claims the empty Consul and restores its snapshot. That also restores the claim under
    which the backup was taken, which tells all servers that they must not continue yet.
-2. A server claims the rest of the work. It joins the surviving workers to Consul, makes its Engine
-   the only manager of the restored Swarm, and removes the former managers.
+2. A server claims the rest of the work. It fetches the services' images, joins the surviving
+   workers to Consul, makes its Engine the only manager of the restored Swarm, and removes the
+   former managers.
 3. It marks the restore as complete. The agents continue as on any new machine of a running cluster.
 4. For one day, new machines inherit the labels and the volumes of the lost nodes
    (replacements.py). `_next_volume_changes` chooses the snapshots of those volumes.
@@ -42,7 +43,7 @@ from nodeagent.agent.converge.cycle import Apply
 from nodeagent.agent.converge.plan import Plan, block, change, done, wait
 from nodeagent.agent.converge.retirement import RetireAllJobs
 from nodeagent.agent.features import ports
-from nodeagent.agent.features.cluster_backups import backup_job
+from nodeagent.agent.features.cluster_backups import backup_job, image_backups
 from nodeagent.agent.features.cluster_backups.replacements import assign_replacements
 from nodeagent.agent.features.volumes.backup import repositories
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
@@ -55,9 +56,12 @@ from nodeagent.core.quantities import version_numbers
 from nodeagent.core.redaction import safe_line
 from nodeagent.machine import polling
 from nodeagent.machine.backup.tools import BackupTools
+from nodeagent.machine.image_store.directories import unpack_directories
+from nodeagent.machine.image_store.references import directory_digests
 from nodeagent.machine.model import ABSENT, Entries, Entry, Member, Op, SwarmInfo, Token
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.backups import (
     backup_names,
@@ -104,6 +108,7 @@ JOIN_TIMEOUT_S = 120.0  # for all new machines to join, before a volume is given
 # How long to wait for the surviving workers. A worker's Consul may cache for 30 s that the empty
 # cluster did not know its token.
 WORKERS_TIMEOUT_S = 60.0
+IMAGES_TIMEOUT_S = 300.0  # half of the time for which `restore` waits for a node
 
 
 @frozen_dataclass
@@ -160,6 +165,32 @@ class RegisterMembers:
         for member in self.members:
             with contextlib.suppress(HostError):  # then Consul's leader does it, a minute later
                 self.tools.register_member(member)
+
+
+@frozen_dataclass
+class FetchImages:
+    """Get the services' images before their tasks start, which a restart policy may allow once.
+
+    The restore does not depend on it: the storage's credentials in the backup may be outdated. The
+    servers fetch what is left later, with the images of earlier releases.
+    """
+
+    spec: NodeSpec
+    services: tuple[SwarmService, ...] = field(repr=False)
+
+    def __str__(self) -> str:
+        return "fetch the services' images from the storage"
+
+    def apply(self, host: Host) -> None:
+        images = image_backups.images_of_services(self.services)
+        causes = image_backups.fetch(self.spec, host, images, timeout_s=IMAGES_TIMEOUT_S)
+        for cause in dict.fromkeys(causes.values()):
+            log.warning("%s", cause)
+        mounted = {digest for each in self.services for digest in directory_digests(each.spec)}
+        try:  # this server gets the first tasks, before its agent has seen the services
+            unpack_directories(sorted(mounted.intersection(images) - causes.keys()), ())
+        except OSError as error:
+            log.warning("%s", error)
 
 
 @frozen_dataclass
@@ -445,6 +476,7 @@ class Restorer:
                 return wait("the firewall that isolates the rehearsal's containers")
             restores = tuple(records.unchosen)
             return change(
+                *_fetch_images(spec, backup),
                 WriteFile(paths.RESTORING, "", 0o600),
                 RejoinWorkers(self.tools, workers),
                 RestoreSwarm(self.tools, backup, state.address, restores, spec.is_isolated),
@@ -493,6 +525,12 @@ def _former_nodes(spec: NodeSpec, backup: contents.Backup) -> tuple[FormerNode, 
 
 def _workers_addresses(nodes: Iterable[FormerNode]) -> tuple[str, ...]:
     return tuple(node.address for node in nodes if node.address and not node.is_server)
+
+
+def _fetch_images(spec: NodeSpec, backup: contents.Backup) -> Iterator[Change]:
+    services = tuple(backup.services.values())
+    if spec.backups.volumes.repository and image_backups.images_of_services(services):
+        yield FetchImages(spec, services)
 
 
 def _forget_tunnels(spec: NodeSpec, records: ClusterRecords) -> Iterator[Change]:

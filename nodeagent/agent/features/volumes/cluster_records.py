@@ -112,6 +112,12 @@ class ClusterRecords:
         return json_records.parse(RepositoryMaintenance, text) or RepositoryMaintenance()
 
     @property
+    def image_maintenance(self) -> RepositoryMaintenance:
+        """The same for the repository that holds their images."""
+        text = self.value(self.keys.image_maintenance)
+        return json_records.parse(RepositoryMaintenance, text) or RepositoryMaintenance()
+
+    @property
     def restored(self) -> RestoreRecord | None:
         return RestoreRecord.parse(self.value(self.keys.restored))
 

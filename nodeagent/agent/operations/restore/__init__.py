@@ -8,6 +8,7 @@
 - recording.py writes the plan to Consul in one transaction.
 - placement.py constrains services whose volumes go to another node.
 - swarm_objects.py recreates services, secrets, configs and networks.
+- images.py fetches the images that those services need.
 - download.py sends the chosen snapshots to the user instead.
 - waiting.py follows the restore until the services are up.
 

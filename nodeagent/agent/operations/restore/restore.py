@@ -19,6 +19,7 @@ from nodeagent.agent.features.volumes.backup import repositories
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords, read_if_possible
 from nodeagent.agent.operations.restore import (
     download,
+    images,
     locking,
     originals,
     placement,
@@ -168,6 +169,8 @@ class RestoreOperation:
             return
         if plan.question:
             self.confirm(plan.question)
+        # Before any task needs them. What cannot be had is tried again, and reported, at the end.
+        images.fetch_for(self.spec, self.host, plan.planner.subject.services, self.say)
         with self._lock(plan).held(self.say) as lock:
             recorded = self._record(plan, lock)
             self._prepare_services(recorded, lock)
@@ -398,7 +401,7 @@ class RestoreOperation:
             names = plan.restores[0].services
             waiting.until_released(self.host, names)
             self.say(f"Nothing holds {', '.join(names) or 'a service'} any more.")
-            waiting.until_up(self.host, (), names, self.request.directory, self.say)
+            self._wait_until_up((), names)
             waiting.say_if_stacks_are_down(self.host, names, self.request.directory, self.say)
             return
         restores, created = [*plan.restores, *plan.begun], plan.planner.missing
@@ -411,11 +414,17 @@ class RestoreOperation:
                 for command in undo_commands(each, planner):
                     self.say(Fix(shell_command(*command)))
         waiting.raise_failures(finished, self.request)
-        waiting.until_up(self.host, finished, created, self.request.directory, self.say)
+        self._wait_until_up(finished, created)
         restored = {*created, *(name for each in finished for name in each.services)}
         waiting.say_if_stacks_are_down(self.host, restored, self.request.directory, self.say)
         for line in plan.remarks:
             self.say(line)
+
+    def _wait_until_up(self, restores: Sequence[VolumeRestore], others: Sequence[str]) -> None:
+        names = {*others, *(name for each in restores for name in each.services)}
+        services = [each for each in self.host.engine.swarm_services() if each.name in names]
+        missing = images.fetch_for(self.spec, self.host, services, self.say)
+        waiting.until_up(self.host, restores, others, self.request.directory, self.say, missing)
 
     def _restore_object(self) -> None:
         request = self.request

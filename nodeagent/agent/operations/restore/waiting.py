@@ -14,6 +14,7 @@ from nodeagent.agent.features.volumes.backup.backup_command import poll
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.features.volumes.transfer.restore_coordinator import UNBLOCK_TIMEOUT_S
 from nodeagent.agent.features.volumes.transfer.restore_events import why_not_returned
+from nodeagent.agent.operations.restore import images
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
 from nodeagent.agent.steps import swarm_mode
 from nodeagent.core.advice import Fix, Line, Say, advise
@@ -149,10 +150,18 @@ def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: S
         names = ", ".join(sorted(restored.stopped))
         say(one_line(f"Not running at the time of the backup: {names}"))
     lost = _lost_bind_mounts(records.locations(swarm), restores)
-    for_others = [replace(r, services=tuple(sorted({*r.services} - lost.keys()))) for r in restores]
-    until_up(host, for_others, swarm.by_name.keys() - {*restored.stopped, *lost}, directory, say)
+    missing = images.fetch_for(spec, host, swarm.services, say)
+    others = swarm.by_name.keys() - {*restored.stopped, *lost}
+    until_up(host, _without_services(restores, lost), others, directory, say, missing)
     if lost:
         raise RefusedError([*_describe_lost(lost, directory)])
+    images.fetch_for_rollbacks(spec, host, say)
+
+
+def _without_services(
+    restores: Sequence[VolumeRestore], names: Collection[str]
+) -> list[VolumeRestore]:
+    return [replace(it, services=tuple(sorted({*it.services} - {*names}))) for it in restores]
 
 
 def _lost_bind_mounts(
@@ -217,9 +226,17 @@ def until_released(host: Host, names: Collection[str]) -> None:
 
 
 def until_up(
-    host: Host, restores: Sequence[VolumeRestore], others: Collection[str], directory: str, say: Say
+    host: Host,
+    restores: Sequence[VolumeRestore],
+    others: Collection[str],
+    directory: str,
+    say: Say,
+    missing: images.MissingImages | None = None,
 ) -> None:
-    """Wait for the services of finished restores, and for `others`; raises RefusedError."""
+    """Wait for the services of finished restores, and for `others`; raises RefusedError.
+
+    The services that lack an image are not waited for, and the error ends with their stacks.
+    """
     restores = [each for each in restores if not each.error]
     # A task that was stopped for the exchange is still listed for a moment, and a new node may not
     # have its labels yet. No new task can count as up before this delay anyway.
@@ -230,6 +247,8 @@ def until_up(
     if blocked := names & {each.name for each in swarm.services if rehearsal.is_blocked(each)}:
         say(one_line(f"Not started in this rehearsal: {', '.join(sorted(blocked))}"))
         names -= blocked
+    if missing:
+        names -= missing.names
     named = [each for each in swarm.services if each.name in names]
     awaited = {each.id: each.name for each in named if _is_awaited(swarm, each, restores)}
     left = wait_until_up(
@@ -240,10 +259,14 @@ def until_up(
         timeout_s=START_TIMEOUT_S,
         patience_s=CRASH_PATIENCE_S,
     )
+    if awaited and not left:
+        say(one_line(f"Up: {', '.join(sorted(awaited.values()))}"))
+    if missing:
+        for state in left:  # they may need those services, so `diagnose` is not the next step
+            say(f"Not up: {state}")
+        raise missing.error(directory)
     if left:
         raise ServicesNotUp(left, directory)
-    if awaited:
-        say(one_line(f"Up: {', '.join(sorted(awaited.values()))}"))
 
 
 def _is_awaited(

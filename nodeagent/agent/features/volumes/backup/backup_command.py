@@ -14,7 +14,7 @@ from nodeagent.machine import polling
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.backups import backup_volumes, restore_advice
-from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
+from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY, IMAGE_REPOSITORY
 from nodeagent.shared.records.volume_records import RepositoryRecord, VolumeState
 from nodeagent.shared.reports.backup_list import BackupListing, ListedVolume
 from nodeagent.shared.volumes.locations import Locations
@@ -45,11 +45,9 @@ def add_to(listing: BackupListing, spec: NodeSpec, host: Host) -> BackupListing:
             records = ClusterRecords.read(spec, host)
             volumes = list(_list_all_volumes(records))
             reports = {name: live.report for name, live in records.nodes.items()}
-            if damage := records.maintenance.damage:
-                failures["the storage"] = (
-                    f"its repository {CLUSTER_REPOSITORY} is damaged: {damage}"
-                )
-            notes += filter(None, [records.maintenance.error])
+            if damage := _describe_damage(records):
+                failures["the storage"] = damage
+            notes += filter(None, [records.maintenance.error, records.image_maintenance.error])
             services, nodes = host.engine.swarm_services(), host.engine.swarm_nodes()
             notes += restore_advice.describe(
                 services, nodes, records.restores, restore_advice.directory_name(spec)
@@ -71,6 +69,15 @@ def add_to(listing: BackupListing, spec: NodeSpec, host: Host) -> BackupListing:
         stored_volumes=tuple(sorted(volumes, key=lambda each: (each.name, each.node))),
         failures=listing.failures | failures,
         notes=tuple(notes),
+    )
+
+
+def _describe_damage(records: ClusterRecords) -> str:
+    checks = {CLUSTER_REPOSITORY: records.maintenance, IMAGE_REPOSITORY: records.image_maintenance}
+    return "; ".join(
+        f"its repository {name} is damaged: {each.damage}"
+        for name, each in checks.items()
+        if each.damage
     )
 
 

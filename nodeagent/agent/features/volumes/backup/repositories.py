@@ -29,7 +29,13 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.volumes.restic import NoRepository, Restic, packages_for
 from nodeagent.shared.backups import choice, contents
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
-from nodeagent.shared.backups.storage import ClusterBackup, Storage, cluster_tags, with_credentials
+from nodeagent.shared.backups.storage import (
+    ClusterBackup,
+    Storage,
+    cluster_tags,
+    image_tags,
+    with_credentials,
+)
 from nodeagent.shared.records.volume_records import (
     Credentials,
     RepositoryMaintenance,
@@ -163,14 +169,15 @@ def send_cluster_backup(spec: NodeSpec, host: Host, file: Path) -> None:
     The caller holds the cluster's claim, so no other server writes to the repository meanwhile.
     """
     opened = open_storage(spec, host)
-    restic, manifest = opened.repository(CLUSTER_REPOSITORY), opened.read_backup(file).manifest
+    restic, backup = opened.repository(CLUSTER_REPOSITORY), opened.read_backup(file)
     require_other_disk(host, opened.restic.address)
     prepare(host, restic)
     stored = opened.read_cluster(is_complete=False).cluster
     if not any(each.name == file.name for each in stored):
         serial = 1 + max((each.serial for each in stored), default=0)
-        tags = cluster_tags(manifest, file.stat().st_size, serial)
-        if not restic.back_up(file, spec.cluster, manifest.taken_at, tags)[1]:
+        tags = cluster_tags(backup.manifest, file.stat().st_size, serial)
+        tags += image_tags(backup.images)
+        if not restic.back_up(file, spec.cluster, backup.manifest.taken_at, tags)[1]:
             raise HostError("run", "restic backup", f"it could not read {file}")
 
     def find_expired() -> list[str]:
@@ -178,15 +185,27 @@ def send_cluster_backup(spec: NodeSpec, host: Host, file: Path) -> None:
         return expired_of_cluster(backups, records.lineage(host), every_s, now)
 
     records, now = ClusterRecords.read(spec, host), host.clock.now()
-    maintenance = records.maintenance.continued_for(restic.address, now)
-    if schedule.is_maintenance_due(maintenance, now):
-        maintenance = maintain(host, restic, maintenance, find_expired)
-    if maintenance != records.maintenance:
-        key = records.keys.storage_maintenance
-        host.consul.transact(Op("set", key, json_records.dump(maintenance)))
+    key = records.keys.storage_maintenance
+    maintain_if_due(host, restic, key, records.maintenance, find_expired)
 
 
 # -- Daily maintenance
+
+
+def maintain_if_due(
+    host: Host,
+    restic: Restic,
+    key: str,
+    last: RepositoryMaintenance,
+    find_expired: Callable[[], Sequence[str]],
+) -> None:
+    """Maintain one of the servers' repositories, whose record `last` is under this key."""
+    now = host.clock.now()
+    maintenance = last.continued_for(restic.address, now)
+    if schedule.is_maintenance_due(maintenance, now):
+        maintenance = maintain(host, restic, maintenance, find_expired)
+    if maintenance != last:
+        host.consul.transact(Op("set", key, json_records.dump(maintenance)))
 
 
 def maintain(
