@@ -25,6 +25,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any, ClassVar, TextIO, cast
 
+from nodeagent.commands.command_line import complete_command_line
 from nodeagent.commands.command_table import CHANGING_COMMANDS
 from nodeagent.commands.parser import make_parser
 from nodeagent.commands.relay import find_relay
@@ -86,6 +87,7 @@ def _run(argv: Sequence[str]) -> int:
         try:
             relay = find_relay(argv)
             parser = make_parser(argv)
+            argv = complete_command_line(parser, argv)
             arguments = parser.parse_args(relay.words if relay else argv)
             if arguments.command_name is None:
                 parser.print_help(sys.stderr)

@@ -84,7 +84,7 @@ def place(words: str, parser: Parser) -> str:
         return SPECIAL_PLACES[words]
     if command.takes_cluster:
         return BOTH
-    if any(action.metavar == "CLUSTER" and action.required for action in parser._actions):
+    if parser.finds_cluster or "CLUSTER" in parser.required_operands:
         return COMPUTER
     return NODE if command.with_cluster == "refused" else ANYWHERE
 

@@ -45,7 +45,7 @@ def add_to(commands: Any) -> None:
     about = "replace the destroyed or rebuilt node of this name with this machine"
     parser.add_argument("--replace", action="store_true", help=about)
     about = "do not ask before replacing a node, or stopping the machine's containers"
-    parser.add_argument("--yes", action="store_true", help=about)
+    parser.add_argument("-y", "--yes", action="store_true", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:

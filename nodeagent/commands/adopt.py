@@ -46,7 +46,7 @@ def add_to(commands: Any) -> None:
     about = "without NAME: the secrets to install on this machine"
     parser.add_argument("--secrets", type=Path, metavar="FILE", dest="secrets_file", help=about)
     about = "with --back: do not ask for confirmation"
-    parser.add_argument("--yes", action="store_true", help=about)
+    parser.add_argument("-y", "--yes", action="store_true", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:

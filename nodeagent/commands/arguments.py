@@ -42,27 +42,36 @@ def add_spec_option(parser: argparse.ArgumentParser) -> None:
 
 
 def seconds(text: str) -> float:
-    """Parse a number of seconds for argparse; it must be finite and above 0."""
+    """Parse a number of seconds, or a duration, for argparse; it must be finite and above 0."""
     with contextlib.suppress(ValueError):
-        value = float(text)
+        value = _span_s(text) or float(text)
         if 0 < value < float("inf"):
             return value
-    raise argparse.ArgumentTypeError(f"{text!r}: a number of seconds above 0 is needed")
+    raise argparse.ArgumentTypeError(
+        f"{text!r}: a number of seconds above 0 is needed, or a duration such as 90s, 5m or 1h30m"
+    )
+
+
+def _span_s(text: str) -> int | None:
+    """Return a duration such as `5m` or `1h30m` in seconds; None for any other text."""
+    part = r"(\d{1,6}) ?([smhdw])"
+    if not re.fullmatch(f"({part})+", text):
+        return None
+    return sum(duration_s(number + unit) for number, unit in re.findall(part, text))
 
 
 def parse_time(text: str) -> float:
     """Parse `3d`, `2026-12-24`, `2026-12-24 18:00` (in UTC) or `@SECONDS` into a Unix time."""
     from datetime import datetime, timezone  # most commands do not need it
 
-    span = re.fullmatch(r"(\d{1,6}) ?([mhdw])", text)
-    if span:
-        return max(time.time() - duration_s(span[1] + span[2]), 1.0)
+    if (span_s := _span_s(text)) is not None:
+        return max(time.time() - span_s, 1.0)
     if re.fullmatch(r"@\d{1,11}", text):
         return float(text[1:])
     try:
         moment = datetime.fromisoformat(text.removesuffix("Z").removesuffix(" UTC"))
     except ValueError:
-        forms = "a span such as 90m, 2h, 3d or 1w, or a time such as '2026-12-24 18:00', is needed"
+        forms = "a span such as 30s, 90m, 2h or 3d, or a time such as '2026-12-24 18:00', is needed"
         raise argparse.ArgumentTypeError(f"{text!r}: {forms}") from None
     return max(moment.replace(tzinfo=moment.tzinfo or timezone.utc).timestamp(), 1.0)
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 from nodeagent.commands.arguments import require_root
 from nodeagent.commands.cluster_argument import (
-    add_cluster_argument,
+    add_found_cluster_argument,
     is_cluster_directory,
     is_node,
     not_a_cluster_error,
@@ -40,8 +40,10 @@ USAGE = """\
 
 def add_to(commands: Any) -> None:
     parser = add_command(commands, "backup", run, example="nodeagent backup demo --now")
-    parser.allows_options_between_positionals = True
-    add_cluster_argument(parser, is_optional=True)
+    add_found_cluster_argument(parser, "omit it on a node")
+    parser.finds_cluster = lambda operands, options: (
+        not (operands or "--unpack" in options or "--secrets" in options)  # those are for a file
+    )
     about = (
         "a cluster backup, by path or by its name in the list; without options, show its contents"
     )

@@ -67,7 +67,7 @@ def add_to(commands: Any) -> None:
         "do not ask before stopping the machines' containers, or starting over with a cluster that "
         "never became ready"
     )
-    parser.add_argument("--yes", action="store_true", help=about)
+    parser.add_argument("-y", "--yes", action="store_true", help=about)
     about = "the same as MACHINES"
     parser.add_argument("--machines", type=Path, metavar="FILE", dest="machines_file", help=about)
 

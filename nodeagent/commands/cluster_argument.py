@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,6 +14,7 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import UsageError
 
 if TYPE_CHECKING:
+    from nodeagent.commands.parser import Parser
     from nodeagent.laptop.ssh.cluster import RemoteCluster
 
 
@@ -35,6 +36,24 @@ def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool =
         about = "the cluster directory, to work over SSH; omit it on a node"
     nargs = "?" if is_optional else None
     parser.add_argument("directory", type=Path, metavar="CLUSTER", nargs=nargs, help=about)
+
+
+def add_found_cluster_argument(
+    parser: Parser,
+    on_node: str = "",
+    *,
+    kind: Callable[[str], object] = Path,
+    unless: Collection[str] = (),
+) -> None:
+    """Add a CLUSTER that command_line.py fills in, `unless` one of these options is given.
+
+    `on_node` ends its help.
+    """
+    about = f"the cluster directory (default: ${CLUSTER_VARIABLE}, or the only one here)"
+    about += f"; {on_node}" if on_node else ""
+    parser.add_argument("directory", type=kind, metavar="CLUSTER", nargs="?", help=about)
+    parser.allows_options_between_positionals = True
+    parser.finds_cluster = lambda _operands, options: not any(each in options for each in unless)
 
 
 def find_cluster() -> Path:

@@ -26,6 +26,7 @@ from nodeagent.commands.arguments import require_installation, require_linux, se
 from nodeagent.commands.changes import add_like_option, read_digest
 from nodeagent.commands.cluster_argument import (
     READ_CLUSTER_STATUS,
+    add_found_cluster_argument,
     add_node_option,
     check_node_option,
     is_cluster_directory,
@@ -96,8 +97,8 @@ def add_to(commands: Any) -> None:
         example="nodeagent diagnose demo",
     )
     # Not a Path, which would drop the slash of `./NAME`.
-    about = "the cluster directory, to work over SSH; omit it on a node"
-    parser.add_argument("directory", metavar="CLUSTER", nargs="?", help=about)
+    local_options = ("--facts", "--bundle", "--list", "--explain")
+    add_found_cluster_argument(parser, "omit it on a node", kind=str, unless=local_options)
     parser.add_argument(
         "service", metavar="SERVICE", nargs="?", help="diagnose only this service or stack"
     )
@@ -150,7 +151,6 @@ def add_to(commands: Any) -> None:
     )
     about = "with --bundle: include application logs, which may be confidential"
     parser.add_argument("--with-logs", action="store_true", help=about)
-    parser.allows_options_between_positionals = True
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -52,7 +52,7 @@ def add_to(commands: Any) -> None:
         help="leave even as the last manager, which deletes the Swarm's services and secrets",
     )
     about = "with --drop-swarm: do not ask for confirmation"
-    parser.add_argument("--yes", action="store_true", help=about)
+    parser.add_argument("-y", "--yes", action="store_true", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:

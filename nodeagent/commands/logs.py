@@ -18,7 +18,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 from nodeagent.commands.arguments import parse_time
 from nodeagent.commands.cluster_argument import (
-    add_cluster_argument,
+    add_found_cluster_argument,
     add_node_option,
     check_node_option,
     is_node,
@@ -34,6 +34,7 @@ from nodeagent.machine.process.command_output import Event
 
 UNITS = {"agent": paths.AGENT_UNIT, "consul": paths.CONSUL_UNIT, "docker": paths.ENGINE_UNIT}
 DEFAULT_LINES = 30
+MAX_LINES = 999_999_999
 THIS_MACHINE = "this machine"
 
 _BATCH_LINES = 1000
@@ -86,28 +87,29 @@ class _Entry(NamedTuple):
 
 def add_to(commands: Any) -> None:
     parser = add_command(commands, "logs", run, example="nodeagent logs demo shop --since 2h")
-    parser.allows_options_between_positionals = True
-    add_cluster_argument(parser, is_optional=True)
+    add_found_cluster_argument(parser, "omit it on a node")
     about = "a stack, a service or a task; omit it for the logs of the nodes"
     parser.add_argument("name", nargs="?", metavar="STACK|SERVICE", help=about)
     add_node_option(parser, "show only this node's log (default: all nodes, merged by time)")
     about = "which of the nodes' logs to show (default: agent)"
     parser.add_argument("--unit", choices=UNITS, help=about)
-    about = "show entries since a date or time in UTC, or in the last period, such as 2h or 3d"
+    about = "show entries since a date or time in UTC, or in the last period, such as 30s or 2h"
     parser.add_argument("--since", type=parse_time, metavar="TIME", help=about)
     about = (
-        f"show the last N entries of each node or task (default: {DEFAULT_LINES}, or all with "
-        "--since)"
+        f"show the last N entries of each node or task, or `all` (default: {DEFAULT_LINES}, or all "
+        "with --since)"
     )
-    parser.add_argument("--lines", type=_line_count, metavar="N", help=about)
+    parser.add_argument("-n", "--lines", "--tail", type=_line_count, metavar="N", help=about)
     about = "keep printing new entries, until interrupted"
     parser.add_argument("-f", "--follow", action="store_true", help=about)
 
 
 def _line_count(text: str) -> int:
-    if text.isdecimal() and len(text) < 10:
+    if text == "all":
+        return MAX_LINES
+    if text.isdecimal() and len(text) <= len(str(MAX_LINES)):
         return int(text)
-    raise argparse.ArgumentTypeError(f"{text!r}: a number from 0 to 999999999 is needed")
+    raise argparse.ArgumentTypeError(f"{text!r}: a number from 0 to {MAX_LINES} is needed")
 
 
 def run(arguments: argparse.Namespace) -> int:

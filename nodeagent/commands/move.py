@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent.commands.cluster_argument import (
+    add_found_cluster_argument,
     is_cluster_directory,
     is_node,
     not_a_cluster_error,
@@ -26,16 +27,14 @@ def add_to(commands: Any) -> None:
     parser = add_command(
         commands, "move", run, example="nodeagent move demo site_db worker2 --plan"
     )
-    parser.allows_options_between_positionals = True
-    about = "the cluster directory, or on a server the cluster's name"
-    parser.add_argument("directory", metavar="CLUSTER", help=about)
+    add_found_cluster_argument(parser, "on a server, the cluster's name", kind=str)
     about = "the service to move, or volume/NAME; services that share its volumes move with it"
     parser.add_argument("service", metavar="SERVICE", help=about)
     parser.add_argument("node", metavar="NODE", help="the destination node")
     parser.add_argument(
         "--plan", action="store_true", help="check and describe the move, without changing anything"
     )
-    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
     add_relay_options(parser)
 
 
@@ -61,5 +60,5 @@ def run(arguments: argparse.Namespace) -> int:
     move = Move(
         local.spec, local.host, service, node, directory, say, ask, arguments.plan, local.tools
     )
-    move.run()
+    move.with_full_name().run()
     return Exit.OK

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from importlib import import_module
 from typing import Any, NoReturn
 
@@ -58,6 +58,8 @@ class Parser(argparse.ArgumentParser):
     # `drain demo --back NODE`.
     allows_options_between_positionals = False
     takes_remote_command = False  # the words after `--` are the argument `command`
+    #: If CLUSTER may be left out: whether to look for it, given the operands and the options.
+    finds_cluster: Callable[[Sequence[str], Collection[str]], bool] | None = None
     _is_parsing_intermixed = False
     command_parsers: Mapping[str, Parser] = {}  # those of the subcommands, by name
 
@@ -69,6 +71,47 @@ class Parser(argparse.ArgumentParser):
     def command_names(self) -> Sequence[str]:
         """Return the names of the subcommands that people can type."""
         return list(self.command_parsers)
+
+    @property
+    def required_operands(self) -> list[str]:
+        """The names of the positional arguments that cannot be left out."""
+        return [str(e.metavar) for e in self._get_positional_actions() if e.nargs in (None, "+")]
+
+    @property
+    def max_operands(self) -> float:
+        actions = self._get_positional_actions()
+        return float("inf") if any(each.nargs == "+" for each in actions) else len(actions)
+
+    def scan(self, words: Sequence[str]) -> tuple[list[int], set[str]]:
+        """Return the positions of the operands, and the options' full names, without any check."""
+        positions: list[int] = []
+        options: set[str] = set()
+        remaining = iter(enumerate(words))
+        for position, word in remaining:
+            if word == "--":
+                positions += [at for at, _ in remaining if not self.takes_remote_command]
+            elif word == "-" or _is_operand(word):
+                positions.append(position)
+            else:
+                names, is_value_next = self._options_in(word)
+                options.update(names)
+                if is_value_next:
+                    next(remaining, None)
+        return positions, options
+
+    def _options_in(self, word: str) -> tuple[list[str], bool]:
+        """Read `--node`, `--no=a` or `-itu`; also return whether the next word is a value."""
+        actions = self._option_string_actions
+        if word.startswith("--"):
+            typed, equals, _ = word.partition("=")
+            names = [typed] if typed in actions else [n for n in actions if n.startswith(typed)]
+            return names, not equals and any(actions[name].nargs != 0 for name in names)
+        names = []
+        for count, letter in enumerate(word[1:], start=2):
+            names.append(f"-{letter}")
+            if names[-1] in actions and actions[names[-1]].nargs != 0:
+                return names, count == len(word)
+        return names, False
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """Parse a command's arguments, and reject unknown ones, where its options are known."""
@@ -105,14 +148,20 @@ class Parser(argparse.ArgumentParser):
         return f"there is no command {word!r}{did_you_mean(word, self.command_names())}"
 
     def _unknown_words_message(self, words: Sequence[str]) -> str:
-        from nodeagent.commands.suggestions import COMMANDS_FOR_A_CLUSTER, did_you_mean
+        from nodeagent.commands.suggestions import (
+            COMMANDS_FOR_A_CLUSTER,
+            NEEDLESS_OPTIONS,
+            did_you_mean,
+        )
 
-        if self.takes_remote_command:
+        if self.takes_remote_command and not (self.finds_cluster and words[0].startswith("-")):
             return f"the command has to follow -- ({self.epilog})"
         for word in words:
             if word.startswith("-") and word.strip("-"):
                 option = word.partition("=")[0]
                 hint = did_you_mean(option, self._option_string_actions)
+                if reason := NEEDLESS_OPTIONS.get(option):
+                    hint = f" (leave it out: {reason})"
                 return f"there is no option {option}{hint}"
         message = f"too many arguments: {' '.join(words)}"
         command = COMMANDS_FOR_A_CLUSTER.get(self._command_name)

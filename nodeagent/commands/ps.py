@@ -7,7 +7,7 @@ import json
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.cluster_argument import add_found_cluster_argument, open_cluster
 from nodeagent.commands.parser import add_command
 from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import one_line, one_line_each, shell_command
@@ -39,8 +39,7 @@ Row = tuple[Sequence[str], str]  # the cells, and a remark below them
 
 def add_to(commands: Any) -> None:
     parser = add_command(commands, "ps", run, example="nodeagent ps demo shop")
-    parser.allows_options_between_positionals = True
-    add_cluster_argument(parser)
+    add_found_cluster_argument(parser)
     about = "list only this stack or service, with its tasks and volumes"
     parser.add_argument("name", nargs="?", metavar="STACK|SERVICE", help=about)
     parser.add_argument("--json", action="store_true", help="print JSON")

@@ -25,7 +25,7 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--force", action="store_true", help=about)
     about = f"wait at most S seconds for each node to be ready again (default: {TIMEOUT_S:g})"
     parser.add_argument("--timeout", type=seconds, default=TIMEOUT_S, metavar="S", help=about)
-    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
 
 
 def run(arguments: argparse.Namespace) -> int:

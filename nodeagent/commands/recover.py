@@ -40,7 +40,7 @@ def add_to(commands: Any) -> None:
     )
     actions = parser.add_mutually_exclusive_group()
     actions.add_argument(
-        "--yes", action="store_true", help="make the changes without asking for confirmation"
+        "-y", "--yes", action="store_true", help="make the changes without asking for confirmation"
     )
     about = "show what would be done, without changing anything; on a server, this is the default"
     actions.add_argument("--plan", action="store_true", help=about)

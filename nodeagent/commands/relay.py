@@ -61,7 +61,8 @@ class Relay(NamedTuple):
             words.append("--cluster")
         if subcommand == "forget":  # the server has no terminal on which to ask
             confirm_forget(arguments)
-            words = words if arguments.yes else with_yes(words)
+            # An earlier release on that server has no -y.
+            words = with_yes([word for word in words if word not in ("-y", "--yes")])
         exit_code = relay.run_on(cluster, machine, words)
         if subcommand == "rotate" and exit_code == Exit.OK:
             push = shell_command("nodeagent", "push", cluster.directory.path)

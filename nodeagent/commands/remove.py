@@ -26,7 +26,7 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
     about = "continue even if a service would start on another node without its data, or a job runs"
     parser.add_argument("--force", action="store_true", help=about)
-    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -31,7 +31,7 @@ def add_to(commands: Any) -> None:
         action="store_true",
         help=f"also delete {paths.SECRETS}, which may be the last copy of the cluster key",
     )
-    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from nodeagent.commands.cluster_argument import (
+    add_found_cluster_argument,
     is_cluster_directory,
     is_node,
     not_a_cluster_error,
@@ -56,10 +57,10 @@ USAGE = """\
 def add_to(commands: Any) -> None:
     parser = add_command(commands, "restore", run, example="nodeagent restore demo site_db --plan")
     parser.usage = USAGE
-    parser.allows_options_between_positionals = True
     # A string, not a Path: on a server it is WHAT, in which `volume//srv` has to keep its slashes.
-    about = "the cluster directory, to work over SSH; omit it on a server"
-    parser.add_argument("directory", metavar="CLUSTER", nargs="?", default="", help=about)
+    unless = ("--machines", "--directory")  # a whole cluster is restored only by its name
+    add_found_cluster_argument(parser, "omit it on a server", kind=str, unless=unless)
+    parser.set_defaults(directory="")
     about = (
         "a service or stack to restore with its volumes, or volume/NAME, secret/NAME, "
         "config/NAME or network/NAME; omit it to list the backups"
@@ -97,7 +98,7 @@ def add_to(commands: Any) -> None:
     parser.add_argument(
         "--plan", action="store_true", help="show what would be restored, without changing anything"
     )
-    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
     parser.add_argument("--list", action="store_true", help="list all backups instead of restoring")
     parser.add_argument("--json", action="store_true", help="print that list as JSON")
     about = "with --as: back up the original volumes first, and restore those backups"

@@ -6,7 +6,11 @@ import argparse
 from functools import partial
 from typing import Any
 
-from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster, refuse_options
+from nodeagent.commands.cluster_argument import (
+    add_found_cluster_argument,
+    open_cluster,
+    refuse_options,
+)
 from nodeagent.commands.deploy import (
     PLAN_HELP,
     add_switch_option,
@@ -22,15 +26,14 @@ from nodeagent.machine.terminal import confirm_on_terminal
 
 def add_to(commands: Any) -> None:
     parser = add_command(commands, "rollback", run, example="nodeagent rollback demo shop --plan")
-    parser.allows_options_between_positionals = True
     parser.set_defaults(only_reads=lambda given: given.list)
-    add_cluster_argument(parser)
+    add_found_cluster_argument(parser)
     parser.add_argument("stack", metavar="STACK", help="the stack's name")
     parser.add_argument("--list", action="store_true", help="list the stored releases")
     about = "the release to deploy (default: the last earlier one that was up)"
     parser.add_argument("--to", type=int, metavar="N", help=about)
     parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
-    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
     add_timeout_option(parser)
     add_switch_option(parser)
 

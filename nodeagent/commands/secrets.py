@@ -73,7 +73,7 @@ def add_to(commands: Any) -> None:
         example="sudo nodeagent secrets forget worker1",
     )
     forget.add_argument("node", metavar="NODE", help="the lost node's host name")
-    forget.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    forget.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
 
 
 def run_new(arguments: argparse.Namespace) -> int:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.commands.arguments import require_installation, seconds
 from nodeagent.commands.cluster_argument import (
     READ_CLUSTER_STATUS,
-    add_cluster_argument,
+    add_found_cluster_argument,
     add_node_option,
     check_node_option,
     open_cluster,
@@ -45,7 +45,7 @@ def add_to(commands: Any) -> None:
         run,
         example="nodeagent status demo --wait --timeout 120",
     )
-    add_cluster_argument(parser, is_optional=True)
+    add_found_cluster_argument(parser, "omit it on a node")
     add_node_option(parser, "show only this node's status (default: all nodes)")
     parser.add_argument(
         "--cluster", action="store_true", help="on a node: show all nodes, as recorded in Consul"

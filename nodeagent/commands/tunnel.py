@@ -6,7 +6,7 @@ import argparse
 from functools import partial
 from typing import Any
 
-from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.cluster_argument import add_found_cluster_argument, open_cluster
 from nodeagent.commands.parser import add_command
 
 MAX_PORT = 65535
@@ -18,7 +18,7 @@ publish the port. After a restart or a move, new connections reach the new task.
 def add_to(commands: Any) -> None:
     parser = add_command(commands, "tunnel", run, example="nodeagent tunnel demo db 5432")
     parser.description = f"{parser.description}\n{DETAILS}"
-    add_cluster_argument(parser)
+    add_found_cluster_argument(parser)
     about = "a service name, with or without the stack prefix, or a task name, such as web.2"
     parser.add_argument("service", metavar="SERVICE", help=about)
     about = "the TCP port in the service's container"

@@ -26,7 +26,10 @@ def add_to(commands: Any) -> None:
     actions = parser.add_mutually_exclusive_group()
     actions.add_argument("--plan", action="store_true", help=PLAN_HELP)
     actions.add_argument(
-        "--yes", action="store_true", help="do not ask for confirmation; this cannot be undone"
+        "-y",
+        "--yes",
+        action="store_true",
+        help="do not ask for confirmation; this cannot be undone",
     )
     about = "continue even if a service of an adopted Swarm could start without its data"
     parser.add_argument("--force", action="store_true", help=about)

@@ -21,11 +21,11 @@ from nodeagent.laptop.ssh.cluster import (
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.findings import join_first
+from nodeagent.shared.service_names import MAX_NAMES, find_service
 from nodeagent.shared.swarm_listing import SwarmListing
 
 LOGIN_SHELL = ("sh", "-c", 'cd ~root; exec "${SHELL:-sh}" -l')
 CONTAINER_SHELL = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
-MAX_NAMES = 8  # in a message
 
 
 class ChosenTask(NamedTuple):
@@ -64,14 +64,16 @@ def run_in_task(
     command: Sequence[str],
     *,
     has_terminal: bool,
-    environment: Sequence[str] = (),
+    options: Sequence[str] = (),
 ) -> int:
-    """Return the exit code of `docker exec`, which is the command's; raises HostError."""
+    """Return the exit code of `docker exec` with these options, which is the command's.
+
+    Raises HostError.
+    """
     words = ["docker", "exec", "--interactive"]
     if has_terminal:
         words += ["--tty", "--env=TERM"]
-    words += [f"--env={each}" for each in environment]
-    words += ["--", task.container_id, *(command or CONTAINER_SHELL)]
+    words += [*options, "--", task.container_id, *(command or CONTAINER_SHELL)]
     return cluster.shell.interact(task.machine.ssh, *words, has_terminal=has_terminal)
 
 
@@ -114,19 +116,6 @@ def choose_task(
     diagnose = shell_command("nodeagent", "diagnose", cluster.directory.path, service.name)
     message = printable(advise(f"no task of {word}{place} can be reached: {reason}; see", diagnose))
     raise RefusedError([message, if_none_runs] if if_none_runs and not problems else message)
-
-
-def find_service(name: str, services: Sequence[SwarmService]) -> SwarmService | None:
-    """Return the service with this name, with or without the stack prefix.
-
-    Raises UsageError if several stacks have such a service.
-    """
-    matching = [each for each in services if each.name == name]
-    matching = matching or [each for each in services if each.name == f"{each.stack}_{name}"]
-    if len(matching) > 1:
-        names = join_first(sorted(each.name for each in matching), MAX_NAMES)
-        raise UsageError(one_line(f"several stacks have a service {name}: write one of {names}"))
-    return matching[0] if matching else None
 
 
 def is_id_of(word: str, task: SwarmTask) -> bool:

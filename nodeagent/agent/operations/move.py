@@ -36,6 +36,7 @@ from nodeagent.shared import jobs
 from nodeagent.shared.backups import backup_volumes, restore_states
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
 from nodeagent.shared.records.volume_records import RegistryLogins, VolumeRestore, WantedVolume
+from nodeagent.shared.service_names import find_service
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.companions import with_companions
 from nodeagent.shared.volumes.locations import Locations
@@ -59,6 +60,13 @@ class Move:
     is_plan: bool = False
     tools: BackupTools | None = None  # to read the services' registry logins
     _advice: list[str] = field(default_factory=list)  # is repeated at the end
+
+    def with_full_name(self) -> Move:
+        """Return the request with the stack's prefix, if the service's name lacks it."""
+        if self._volume or not self.spec.is_server:
+            return self
+        service = find_service(self.subject, self.host.engine.swarm_services())
+        return replace(self, subject=service.name) if service else self
 
     def run(self) -> None:
         if not self.spec.is_server:

@@ -36,6 +36,7 @@ from nodeagent.shared.backups import holds
 from nodeagent.shared.findings import join_first
 from nodeagent.shared.maintenance_lock import describe_user
 from nodeagent.shared.records.kv_keys import keys_of
+from nodeagent.shared.service_names import MAX_NAMES, find_service
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import writers
 from nodeagent.shared.volumes.locations import Locations
@@ -62,6 +63,7 @@ def run_in_new_container(
     command: Sequence[str],
     *,
     has_terminal: bool,
+    options: Sequence[str] = (),  # of `docker exec`
 ) -> int:
     """Return the command's exit code; raises UsageError, RefusedError and HostError."""
     cluster = replace(cluster, say=cluster.say_aside or cluster.say)  # stdout is the command's
@@ -71,16 +73,17 @@ def run_in_new_container(
     name = one_off_spec.one_off_name(service, secrets.token_hex(3))
     one_off = _OneOff(DeployTarget(cluster, server), service.name, name, wanted)
     with one_off.container(swarm) as (task, environment):
+        options = [*(f"--env={each}" for each in environment), *options]
         return sessions.run_in_task(
-            cluster, task, command, has_terminal=has_terminal, environment=environment
+            cluster, task, command, has_terminal=has_terminal, options=options
         )
 
 
 def _named_service(word: str, swarm: SwarmListing) -> SwarmService:
     services = [each for each in swarm.services if not each.is_one_off]
-    if service := sessions.find_service(word, services):
+    if service := find_service(word, services):
         return service
-    names = join_first(sorted(each.name for each in services), sessions.MAX_NAMES) or "none"
+    names = join_first(sorted(each.name for each in services), MAX_NAMES) or "none"
     raise UsageError(one_line(f"--new needs a service, and {word!r} is not one of these: {names}"))
 
 

@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.sessions import MAX_NAMES, find_service, is_id_of, task_name
+from nodeagent.laptop.sessions import is_id_of, task_name
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.findings import join_first
+from nodeagent.shared.service_names import MAX_NAMES, find_service
 from nodeagent.shared.swarm_listing import SwarmListing
 
 

@@ -13,7 +13,7 @@ from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.sessions import MAX_NAMES, choose_task
+from nodeagent.laptop.sessions import choose_task
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.machine import polling
 from nodeagent.machine.network.local_listener import ADDRESS, Connection, LocalListener
@@ -21,6 +21,7 @@ from nodeagent.machine.ssh import multiplexer
 from nodeagent.machine.ssh.multiplexer import Hello, Multiplexer
 from nodeagent.machine.ssh.ssh_pipe import open_output
 from nodeagent.shared.findings import join_first
+from nodeagent.shared.service_names import MAX_NAMES
 
 PATIENCE_S = 30.0  # for which a new connection waits for the service's next task
 RETRY_S = 2.0

@@ -46,6 +46,17 @@ def test_exec_takes_the_named_task_or_the_first_that_answers(
     assert machines.sessions == [(node, (*docker, "echo", "a b", "--", "-v"))]
 
 
+def test_exec_works_as_in_docker(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
+    swarm = Swarm(machines)
+    swarm.service("shop_web", "worker1")
+    monkeypatch.setenv("NODEAGENT_CLUSTER", "demo")
+    monkeypatch.setattr("nodeagent.commands.ssh._has_terminal", lambda: True)
+    assert main(["exec", "-iT", "-u", "root", "-e", "A=b c", "-w/srv", "web", "ls", "-t"]) == 42
+    [(_, words)] = machines.sessions
+    assert words[2:7] == ("--interactive", "--env=A=b c", "--user=root", "--workdir=/srv", "--")
+    assert words[8:] == ("ls", "-t")
+
+
 @pytest.mark.parametrize(
     ("word", "exit_code", "message"),
     [

@@ -26,7 +26,6 @@ from nodeagent.laptop.deploy.target import DeployTarget
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock
-from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared import jobs, service_state
 from nodeagent.shared.swarm_listing import SwarmListing
 
@@ -239,7 +238,8 @@ class Applier:
     def _report(self, rollout: StackRollout, title: str) -> str:
         """Print the diagnosis and the logs, and return the message that ends the command."""
         failing = [each for each in rollout.unfinished if each.state != "starting" or each.task]
-        self._explain(failing if rollout.failed else rollout.unfinished)
+        culprits = failing if rollout.failed else rollout.unfinished
+        explain_failures(culprits, self.plan.stack.name, self.explain, self._read_log, self.say)
         lines = [one_line(f"  {each.name}: {each.text}") for each in rollout.unfinished]
         lines += self._describe_unsent()
         if rollout.exited:
@@ -262,21 +262,8 @@ class Applier:
             groups["Not removed"] = [service.name for service in self.plan.volumes.removed]
         yield from (one_line(f"{state}: {', '.join(groups[state])}.") for state in groups)
 
-    def _explain(self, culprits: Sequence[ServiceOutcome]) -> None:
-        # The logs are read first, because the Swarm keeps only the last few tasks of a crash loop.
-        tasks = {each.name: each.task for each in culprits if each.task and each.task.container_id}
-        logs = {name: self._last_lines(task) for name, task in tasks.items()}
-        # `diagnose` knows nothing about a service that was stopped because it had exited.
-        if names := [each.name for each in culprits if each.text != EXITED]:
-            with contextlib.suppress(HostError):
-                self.explain(names[0] if len(names) == 1 else self.plan.stack.name)
-        for name in (name for name in logs if logs[name]):
-            self.say(f"The last lines in the log of {name}:")
-            self.say("\n".join(f"  {line}" for line in logs[name]))
-
-    def _last_lines(self, task: SwarmTask) -> list[str]:
-        log = self.retirement.logs.get(task.id) or self.target.read_log(task.id)
-        return [line.partition(" ")[2] for line in jobs.log_lines(log)[-PRINTED_LOG_LINES:]]
+    def _read_log(self, task_id: str) -> str:
+        return self.retirement.logs.get(task_id) or self.target.read_log(task_id)
 
     # -- Afterwards
 
@@ -292,3 +279,23 @@ class Applier:
                 self.say(one_line(f"Removed the unused {kind} {name}."))
             except HostError as error:
                 self.say(one_line(f"The unused {kind} {name} stays: {error.cause}"))
+
+
+def explain_failures(
+    culprits: Sequence[ServiceOutcome],
+    stack: str,
+    explain: Callable[[str], None],
+    read_log: Callable[[str], str],
+    say: Say,
+) -> None:
+    """Print the diagnosis of these services, and the end of their failed tasks' logs."""
+    # The logs are read first, because the Swarm keeps only the last few tasks of a crash loop.
+    tasks = {each.name: each.task for each in culprits if each.task and each.task.container_id}
+    logs = {name: jobs.log_lines(read_log(task.id)) for name, task in tasks.items()}
+    # `diagnose` knows nothing about a service that was stopped because it had exited.
+    if names := [each.name for each in culprits if each.text != EXITED]:
+        with contextlib.suppress(HostError):
+            explain(names[0] if len(names) == 1 else stack)
+    for name in (name for name in logs if logs[name]):
+        say(f"The last lines in the log of {name}:")
+        say("\n".join(f"  {line.partition(' ')[2]}" for line in logs[name][-PRINTED_LOG_LINES:]))
