@@ -14,11 +14,13 @@ from nodeagent.commands.arguments import seconds
 from nodeagent.commands.cluster_argument import find_cluster, open_cluster
 from nodeagent.commands.parser import add_command
 from nodeagent.core.advice import Say
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 
 if TYPE_CHECKING:
     from nodeagent.laptop.deploy.masking import StackMask
     from nodeagent.laptop.deploy.read.project import Project
+    from nodeagent.laptop.deploy.select.selection import Selection
     from nodeagent.laptop.deploy.specs import StackSpecs
     from nodeagent.laptop.ssh.cluster import RemoteCluster
     from nodeagent.machine.protocols import Files
@@ -109,27 +111,24 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.json and (arguments.print_fixes or not arguments.plan):
         raise UsageError("--json prints the plan: use it with --plan, and without --print-fixes")
     _sort_operands(arguments)
-    if not arguments.files:
-        from nodeagent.laptop.deploy.selection import choose_files
-
-        found = choose_files(dict(os.environ), arguments.env_file)
-        arguments.files, arguments.env_file = found.files, found.env_files
     if arguments.print_fixes:
         from nodeagent.laptop.deploy.translate.fixes import override_file
 
+        if not arguments.files:
+            _select_files(open_cluster(arguments.directory), arguments)
         print(override_file(_read_project(arguments), str(arguments.directory)), end="")
         return Exit.OK
     cluster = open_cluster(arguments.directory, may_ask_nodes=True)
     from nodeagent.laptop.deploy.masking import mask_output
     from nodeagent.laptop.deploy.translate.stack import translate
 
+    if not arguments.files:
+        _select_files(cluster, arguments)
     project = _read_project(arguments)
     mask = mask_output(cluster, _as_typed(arguments))
     mask.add_project(project)
     stack = translate(project)
     mask.add_services(each.service for each in stack.services)
-    if not arguments.plan:
-        _ignore_secret_files(project, cluster.directory.files, cluster.say)
     try:
         _deploy(cluster, stack, project, arguments, mask)
     except RefusedError:
@@ -149,6 +148,30 @@ def _sort_operands(arguments: argparse.Namespace) -> None:
         raise UsageError("the order of the files is unclear: write -f before each of them, or none")
     arguments.files = arguments.files or arguments.file
     arguments.directory = arguments.directory or find_cluster()
+
+
+def _select_files(cluster: RemoteCluster, arguments: argparse.Namespace) -> None:
+    """Complete the arguments as if the files had been typed, so that advice repeats them."""
+    from nodeagent.commands.messages import say_on_stderr
+    from nodeagent.laptop.deploy.select.selector import Selector
+    from nodeagent.laptop.deploy.target import read_stack_labels
+
+    chosen = Selector(
+        typed=_selection(arguments),
+        labels=read_stack_labels(cluster),
+        environment=os.environ,
+        command_for=partial(_command_for, arguments),
+        say=say_on_stderr if arguments.json or arguments.print_fixes else cluster.say,
+    ).select()
+    arguments.files, arguments.env_file = chosen.files, chosen.env_files
+    arguments.profile, arguments.name = chosen.profiles, chosen.name
+
+
+def _selection(arguments: argparse.Namespace) -> Selection:
+    from nodeagent.laptop.deploy.select.selection import Selection
+
+    files, env_files = tuple(arguments.files), tuple(arguments.env_file)
+    return Selection(files, env_files, tuple(arguments.profile), arguments.name)
 
 
 def _read_project(arguments: argparse.Namespace) -> Project:
@@ -185,9 +208,15 @@ def _deploy(
     from nodeagent.laptop.deploy.build.delivery import Delivery
     from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
     from nodeagent.laptop.deploy.plan.plan_output import plan_json
+    from nodeagent.laptop.deploy.select.checkout import Checkout
+    from nodeagent.laptop.deploy.select.same_services import refuse_second_copy
     from nodeagent.laptop.deploy.target import DeployTarget
     from nodeagent.laptop.services import ask_manager
 
+    checkout = Checkout.of(project)
+    origin = checkout.origin_of(project)  # before this command edits .gitignore
+    if not arguments.plan:
+        _ignore_secret_files(project, cluster.directory.files, cluster.say)
     if arguments.json:
         cluster = replace(cluster, say=say_on_stderr)
     request = DeployRequest(
@@ -199,9 +228,13 @@ def _deploy(
         logins=logins_for(stack, cluster),
         former_name=project.former_name or "",
         switching=switching_services(stack, arguments),
+        origin=origin,
+        checkout=checkout.root,
     )
     server, swarm, listed_at = ask_manager(cluster, stack.name)
     mask.add_services(each for each in swarm.services if each.stack == stack.name)
+    if arguments.name is None:
+        refuse_second_copy(project, swarm.services, partial(_command_for_stack, arguments))
     target = DeployTarget(cluster, server)
     delivery = Delivery(target, swarm)
     request = delivery.send(request, project, may_build=arguments.build)
@@ -221,15 +254,24 @@ def _deploy(
         delivery.finish()
 
 
-def _as_typed(arguments: argparse.Namespace) -> list[str]:
+def _command_for_stack(arguments: argparse.Namespace, name: str) -> str:
+    return _command_for(arguments, replace(_selection(arguments), name=name))
+
+
+def _command_for(arguments: argparse.Namespace, selection: Selection) -> str:
+    """Return the command with other files. One that only previews still does."""
+    modes = {
+        "--plan": arguments.plan,
+        "--json": arguments.json,
+        "--print-fixes": arguments.print_fixes,
+    }
+    return shell_command(*_as_typed(arguments, selection), *filter(modes.get, modes))
+
+
+def _as_typed(arguments: argparse.Namespace, selection: Selection | None = None) -> list[str]:
     """Return the command with its options, for advice that repeats it."""
-    command = ["nodeagent", "deploy", *map(str, (arguments.directory, *arguments.files))]
-    if arguments.name is not None:
-        command += ["--name", arguments.name]
-    for profile in arguments.profile:
-        command += ["--profile", profile]
-    for path in arguments.env_file:
-        command += ["--env-file", str(path)]
+    selection = selection or _selection(arguments)
+    command = ["nodeagent", "deploy", str(arguments.directory), *selection.words()]
     for key, replicas in arguments.scale:
         command += ["--scale", f"{key}={replicas}"]
     command += switch_options(arguments)

@@ -120,7 +120,12 @@ def draining_command(marker: str) -> str:
 
 def describe_user(now: float) -> str:
     """Return who runs this command, where and when, for the value of a lock."""
-    names = [os.environ.get(variable) for variable in ("SUDO_USER", "USER", "LOGNAME")]
-    user = next(filter(None, names), "somebody")
     minute = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(now))
-    return one_line(f"{user} on {os.uname().nodename}, {minute}")
+    return f"{user_and_host()}, {minute}"
+
+
+def user_and_host() -> str:
+    """Return who runs this command, and where. In CI, that is whoever has started the job."""
+    variables = ("GITHUB_ACTOR", "GITLAB_USER_LOGIN", "SUDO_USER", "USER", "LOGNAME")
+    user = next(filter(None, map(os.environ.get, variables)), "somebody")
+    return one_line(f"{user} on {os.uname().nodename}")

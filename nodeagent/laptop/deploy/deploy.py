@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from functools import cached_property
+from pathlib import Path
 
 from nodeagent.core.advice import Fix, Line, Say
 from nodeagent.core.control_characters import one_line, shell_command
@@ -29,6 +30,8 @@ from nodeagent.laptop.deploy.on_node import RegistryAnswer
 from nodeagent.laptop.deploy.plan.plan import Plan, make_plan, volume_refusals
 from nodeagent.laptop.deploy.plan.plan_output import decisions, plan_lines
 from nodeagent.laptop.deploy.refusal import refusal_error
+from nodeagent.laptop.deploy.releases.newer_commit import warn_of_newer_commit
+from nodeagent.laptop.deploy.releases.origin import Origin
 from nodeagent.laptop.deploy.releases.release_recorder import ReleaseRecorder
 from nodeagent.laptop.deploy.releases.releases import FAILED, UP, History, Release
 from nodeagent.laptop.deploy.releases.rollback import refuse_empty_volumes
@@ -38,7 +41,7 @@ from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.maintenance_lock import describe_user
+from nodeagent.shared.maintenance_lock import describe_user, user_and_host
 from nodeagent.shared.records.kv_keys import KvKeys, keys_of
 from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -64,6 +67,8 @@ class DeployRequest:
         str
     ] = ()  # the services that may start on other data, by their full names
     rollback_to: Release | None = None  # the release that the stack's specs are from
+    origin: Origin = field(default_factory=Origin)  # of the files; a rollback has its release's
+    checkout: Path | None = None  # in which git is asked about commits
     answers: Mapping[str, RegistryAnswer] = field(default_factory=dict)  # known already, by image
 
 
@@ -106,7 +111,7 @@ class Deployment:
         except RefusedError:  # the other command may be the cause
             return False
         changes = LockedChanges(self.target, self._keys, _refuse_change)
-        recorder = ReleaseRecorder(stack.name, self.target, changes, self.say)
+        recorder = self._recorder(changes)
         history, progress = recorder.read(), list[Line]()
         applier = replace(self._applier(plan, history, changes), say=progress.append)
         if not (recorder.has_nothing_to_store(plan, history) and applier.is_done(swarm, listed_at)):
@@ -254,6 +259,9 @@ class Deployment:
         release = self.request.rollback_to
         if release and (refusals := list(refuse_empty_volumes(release, plan, self.directory))):
             raise refusal_error(stack.name, refusals)
+        if release is None:
+            newer = warn_of_newer_commit(plan, self.request.origin, self.request.checkout)
+            plan = replace(plan, warnings=[*plan.warnings, *newer])
         return plan
 
     def _refuse_other_name(self, swarm: SwarmListing) -> None:
@@ -299,7 +307,7 @@ class Deployment:
                 "the stack has changed meanwhile, so nothing was done: run this again"
             )
         changes = LockedChanges(self.target, self._keys, confirm_lock)
-        recorder = ReleaseRecorder(self._stack.name, self.target, changes, self.say)
+        recorder = self._recorder(changes)
         history = recorder.store(plan, self.request.rollback_to)
         try:
             after = self._apply(plan, history, changes)
@@ -311,6 +319,12 @@ class Deployment:
         confirm_lock()  # otherwise another command may have begun to replace this release
         recorder.set_result(history, UP, after)
         self._say_success(plan, after)
+
+    def _recorder(self, changes: LockedChanges) -> ReleaseRecorder:
+        release = self.request.rollback_to
+        origin = release.origin if release else self.request.origin
+        origin = replace(origin, deployer=user_and_host())
+        return ReleaseRecorder(self._stack.name, self.target, changes, self.say, origin)
 
     def _say_success(self, plan: Plan, after: SwarmListing) -> None:
         self._say_conflicts(replace(plan.seen.locations, swarm=after))

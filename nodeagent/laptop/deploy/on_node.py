@@ -125,6 +125,14 @@ class RegistryAnswer:
         return str(json_text.nested_object(self.found or {}, "Descriptor").get("digest") or "")
 
 
+@frozen_dataclass
+class StackLabels:
+    """The little that is needed to recognise a project among the cluster's stacks."""
+
+    releases: tuple[JsonObject, ...]  # the labels of each
+    services: tuple[JsonObject, ...]  # the `Name` and `Labels` of each
+
+
 def keyed_digest(key: str, content: bytes) -> str:
     return hmac.new(key.encode(), content, "sha256").hexdigest()[:12]
 
@@ -197,6 +205,18 @@ def _describe(image: str, login: str) -> RegistryAnswer:
         return RegistryAnswer(error=error.message, is_refused=not _NO_ANSWER.search(error.message))
     except OSError as error:
         return RegistryAnswer(error=str(error))
+
+
+def stack_labels() -> StackLabels:
+    def specs(kind: str, label: str) -> list[JsonObject]:
+        filters = urllib.parse.quote(json.dumps({"label": [label]}))
+        return [each["Spec"] for each in ask_engine(f"/{kind}s?filters={filters}")]
+
+    releases = [each["Labels"] for each in specs("config", RELEASE_LABEL)]
+    services = [
+        {"Name": each["Name"], "Labels": each["Labels"]} for each in specs("service", STACK_LABEL)
+    ]
+    return StackLabels(tuple(releases), tuple(services))
 
 
 def stored_releases(stack: str) -> Sequence[JsonObject]:

@@ -14,7 +14,13 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy import on_node
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import RemoteServices
-from nodeagent.laptop.ssh.cluster import RemoteCluster, RemoteCommandFailed, run_command
+from nodeagent.laptop.ssh.cluster import (
+    RemoteCluster,
+    RemoteCommandFailed,
+    first_answer,
+    listed_servers,
+    run_command,
+)
 from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.laptop.ssh.parallel import CHANGE_TIMEOUT_S, COMMAND_TIMEOUT_S
 from nodeagent.laptop.volumes import volumes
@@ -64,6 +70,15 @@ class NodeListings(data_on_node.Listings):
         ]
         aliases = self.paths.aliases({*paths, *container_paths(containers, volumes)})
         return replace(report, aliases=aliases, absent_disks=tuple(absent))
+
+
+def read_stack_labels(cluster: RemoteCluster) -> on_node.StackLabels:
+    """Ask the first manager that answers, in one call."""
+
+    def ask(server: Target) -> on_node.StackLabels:
+        return cluster.shell.node(server).call(on_node.stack_labels)
+
+    return first_answer(ask, listed_servers(cluster))[1]
 
 
 @frozen_dataclass

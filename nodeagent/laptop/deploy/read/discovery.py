@@ -15,7 +15,7 @@ from nodeagent.laptop.deploy.read.sources import Sources
 
 FILE_VARIABLE = "COMPOSE_FILE"
 ENV_FILES_VARIABLE = "COMPOSE_ENV_FILES"
-DEFAULT_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
+_DEFAULT_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 _OVERRIDE_NAMES = (
     "compose.override.yml",
     "compose.override.yaml",
@@ -42,7 +42,8 @@ def find_files(environment: Mapping[str, str], env_files: Sequence[Path] = ()) -
     )
     separator = variables.get("COMPOSE_PATH_SEPARATOR") or os.pathsep
     listed = _split(variables.get(FILE_VARIABLE, ""), separator)
-    files = listed or _nearest_default_file()
+    default = nearest_default_file()
+    files = listed or ([default] if default else [])
     if not files:
         return FoundFiles((), tuple(named))
     directory = files[0].parent
@@ -58,12 +59,13 @@ def find_files(environment: Mapping[str, str], env_files: Sequence[Path] = ()) -
     )
 
 
-def _nearest_default_file() -> list[Path]:
+def nearest_default_file() -> Path | None:
+    """Return the file with a default name in the working directory, or else in a parent."""
     for level in range(len(Path.cwd().parts)):
         directory = Path(*[".."] * level)
-        if found := _existing(directory / name for name in DEFAULT_NAMES):
-            return found[:1]
-    return []
+        if found := _existing(directory / name for name in _DEFAULT_NAMES):
+            return found[0]
+    return None
 
 
 def _split(text: str, separator: str) -> list[Path]:

@@ -8,7 +8,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from nodeagent.core.errors import Problem, SpecError, UsageError
 from nodeagent.core.file_limits import MAX_BYTES
@@ -24,7 +24,7 @@ from nodeagent.laptop.deploy.read.secrets import (
     secret_values,
 )
 from nodeagent.laptop.deploy.read.sources import Sources
-from nodeagent.laptop.deploy.read.variables import read_env_file
+from nodeagent.laptop.deploy.read.variables import VariableUse, read_env_file
 from nodeagent.spec import document
 
 MAX_PROJECT_VALUES = 500_000  # in all files, with every alias, include and `extends` written out
@@ -62,8 +62,12 @@ def read_project(
     if not profiles:
         profiles = [each.strip() for each in variables.get(PROFILES_VARIABLE, "").split(",")]
         sources.use.names.add(PROFILES_VARIABLE)
+    is_named = name is not None
     try:
-        name, former_name = _stack_names(sources, paths, scope, name)
+        names = _own_names(sources, paths, _uncounted(scope) if is_named else scope)
+        name = names.own if name is None else name
+        if is_named or names.is_readable:  # otherwise its problem prevents a deployment
+            _check_name(name)
         tree = sources.combine(paths, replace(scope, fallbacks={NAME_VARIABLE: name}))
         output = _Output(problems=sources.problems)
         model = output.write_project(tree, profiles, {NAME_VARIABLE: name, **variables})
@@ -88,7 +92,11 @@ def read_project(
             *url_warnings,
         ],
         local_devices=output.local_devices,
-        former_name=former_name,
+        former_name=None if is_named else names.former,
+        own_name=names.own,
+        is_named_by_directory=names.is_from_directory,
+        profiles=profiles,
+        env_files=env_files,
         secret_files=secret_files(model, sources.use, secrets),
         secrets=secrets,
         url_warnings=url_warnings,
@@ -115,34 +123,50 @@ def find_secret_files(env_files: Iterable[Path], stack_files: Iterable[Path]) ->
 # -- The stack's name
 
 
-def _stack_names(
-    sources: Sources, paths: Sequence[Path], scope: Scope, given: str | None
-) -> tuple[str, str | None]:
-    """Return the stack's name, and the name that 0.5.0 chose if that is another."""
-    if given is not None:
-        return _checked_name(given), None
+class _Names(NamedTuple):
+    """What the stack is called without --name."""
+
+    own: str
+    former: str | None = None  # the name that 0.5.0 chose, if that is another
+    is_from_directory: bool = False
+    is_readable: bool = True  # False if `name` has a problem
+
+
+def name_for_directory(directory: Path) -> str:
+    """Return the name that Compose derives from a directory; "" if nothing is left of it."""
+    name = os.path.basename(os.path.realpath(directory))
+    return re.sub(r"[^a-z0-9_-]", "", name.lower()).lstrip("_-")
+
+
+def _own_names(sources: Sources, paths: Sequence[Path], scope: Scope) -> _Names:
     roots = [root for path in paths for root in sources.documents(path, scope)]
     written = [root.value["name"] for root in roots if "name" in (root.value or ())]
-    directory = os.path.basename(os.path.realpath(scope.directory))
-    default = re.sub(r"[^a-z0-9_-]", "", directory.lower()).lstrip("_-")
+    default = name_for_directory(scope.directory)
     if written and written[-1].problems:
-        return default, None  # the problem prevents a deployment
+        return _Names(default, is_readable=False)
     texts = [node.text for node in written if not node.is_left_out]
     former = texts[-1] if texts and texts[-1] else default
     name = scope.variables.get(NAME_VARIABLE, "")
     scope.use.names.add(NAME_VARIABLE)
     if not _STACK_NAME.fullmatch(name):
-        name = _checked_name(next((each for each in reversed(texts) if each), default))
-    return name, former if former != name and _STACK_NAME.fullmatch(former) else None
+        name = next((each for each in reversed(texts) if each), "")
+    own = name or default
+    is_renamed = former != own and _STACK_NAME.fullmatch(former)
+    return _Names(own, former if is_renamed else None, is_from_directory=not name)
 
 
-def _checked_name(name: str) -> str:
+def _uncounted(scope: Scope) -> Scope:
+    """Return a scope in which reading the files has no effect on their limits and notes."""
+    counter = document.ValueCounter(MAX_PROJECT_VALUES, MAX_BYTES)
+    return replace(scope, counter=counter, use=VariableUse())
+
+
+def _check_name(name: str) -> None:
     if not _STACK_NAME.fullmatch(name):
         raise UsageError(
             f"{name!r} cannot be the name of a stack: add --name STACK, with only letters, digits, "
             "- and _"
         )
-    return name
 
 
 # -- From the tree to plain data

@@ -55,6 +55,10 @@ class Project:
     local_devices: Mapping[str, str] = field(default_factory=dict)
     #: The name that 0.5.0 chose for these files, if it differs. It ignored COMPOSE_PROJECT_NAME.
     former_name: str | None = None
+    own_name: str = ""  # that the stack has without --name; it may be invalid
+    is_named_by_directory: bool = False  # neither a file nor a variable sets `own_name`
+    profiles: Sequence[str] = ()  # from --profile, or else from COMPOSE_PROFILES
+    env_files: Sequence[Path] = ()  # from --env-file, or else `.env` if it exists
     secret_files: Sequence[Path] = ()  # those of secrets, and env files with passwords
     secrets: Collection[str] = field(default=(), repr=False)  # the values to mask in all output
     url_warnings: Sequence[str] = ()  # those of `notes` that may explain why a service fails

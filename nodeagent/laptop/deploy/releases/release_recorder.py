@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from nodeagent.core.control_characters import one_line
@@ -12,6 +12,7 @@ from nodeagent.laptop.deploy.apply.locked_changes import LockedChanges
 from nodeagent.laptop.deploy.on_node import ObjectRequest
 from nodeagent.laptop.deploy.plan.plan import Plan
 from nodeagent.laptop.deploy.releases import releases
+from nodeagent.laptop.deploy.releases.origin import Origin
 from nodeagent.laptop.deploy.releases.releases import UNFINISHED, UP, Content, History, Release
 from nodeagent.laptop.deploy.target import DeployTarget
 from nodeagent.shared.jobs import has_done_its_work
@@ -25,6 +26,7 @@ class ReleaseRecorder:
     target: DeployTarget
     changes: LockedChanges
     say: Callable[[str], None]
+    origin: Origin  # of the release that is being deployed
 
     def store(self, plan: Plan, rollback_to: Release | None) -> History:
         """Return the history whose current release is the plan's; raises HostError."""
@@ -38,21 +40,24 @@ class ReleaseRecorder:
         # A rollback is always marked as one, so that a second one does not go further back.
         is_marked = current and (current.content.rollback_to or not rollback_to)
         if current and is_marked and content.is_same_as(current.content):
-            return self._without_surplus(history)
+            return self._without_surplus(self._with_inputs(history))
         if not releases.fits(content):
             self.say("Warning: this release is too large to be stored for `rollback`.")
-            return replace(history, has_current=False)
+            return replace(self._with_inputs(history), has_current=False)
         contents = [(content, UNFINISHED)]
         if running := self._first_release(history, plan):
             contents = [(running, UP), *([] if content.is_same_as(running) else contents)]
-        if error := self.changes.send(history.additions(contents, rollback_to), []).error:
-            raise HostError("store a release of", self.stack, one_line(error))
+        inputs = self.origin.inputs
+        origin = replace(self.origin, inputs=inputs.after(history.inputs) if inputs else None)
+        self._send(history.additions(contents, rollback_to, origin))
         return self._without_surplus(self.read())
 
     def has_nothing_to_store(self, plan: Plan, history: History) -> bool:
         """Whether the plan's release is the current one, and is recorded as it runs."""
         current = history.current
         if current is None or history.surplus or _result_request(current, UP, plan.seen.swarm):
+            return False
+        if self._inputs_request(history):
             return False
         return releases.planned_content(plan).is_same_as(current.content)
 
@@ -70,6 +75,24 @@ class ReleaseRecorder:
 
     def read(self) -> History:
         return History.parse(self.stack, self.target.read_releases(self.stack))
+
+    def _send(self, requests: Sequence[ObjectRequest]) -> None:
+        if error := self.changes.send(requests, []).error:
+            raise HostError("store a release of", self.stack, one_line(error))
+
+    def _with_inputs(self, history: History) -> History:
+        """Without a new release, the current one records the files for the next deployment."""
+        request = self._inputs_request(history)
+        if request is None:
+            return history
+        self._send([request])
+        return self.read()
+
+    def _inputs_request(self, history: History) -> ObjectRequest | None:
+        current, inputs = history.current, self.origin.inputs
+        if current and inputs and inputs.adds_to(current.origin.inputs, self.stack):
+            return current.with_inputs(inputs.after(history.inputs))
+        return None
 
     def _first_release(self, history: History, plan: Plan) -> Content | None:
         """Return the stack if it is up and has no stored release, so that it is the first."""

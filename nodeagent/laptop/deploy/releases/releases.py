@@ -24,6 +24,7 @@ from nodeagent.laptop.deploy.plan import fields
 from nodeagent.laptop.deploy.plan.object_plan import FileId, used_files
 from nodeagent.laptop.deploy.plan.plan import Plan
 from nodeagent.laptop.deploy.plan.service_plan import LOGIN_LABEL, ServiceChange, with_network_names
+from nodeagent.laptop.deploy.releases.origin import ORIGIN_LABEL, Inputs, Origin, newest_inputs
 from nodeagent.laptop.deploy.specs import IMAGE_LABEL, Condition
 from nodeagent.machine.docker.timestamps import read_time
 from nodeagent.machine.model import JsonObject
@@ -145,6 +146,15 @@ class Release:
         """The services that are known to run once, although they are not jobs."""
         return str(self.entry["Spec"]["Labels"].get(FINISHED_LABEL, "")).split(",")
 
+    @property
+    def origin(self) -> Origin:
+        return Origin.in_labels(self.entry["Spec"]["Labels"])
+
+    def with_inputs(self, inputs: Inputs) -> ObjectRequest:
+        """Return the request that records other files for the same content."""
+        label = json_records.dump(replace(self.origin, inputs=inputs))
+        return self._with_labels({**self.entry["Spec"]["Labels"], ORIGIN_LABEL: label})
+
     def with_result(
         self, result: str, replicas: Mapping[str, int], finished: Collection[str]
     ) -> ObjectRequest | None:
@@ -156,10 +166,11 @@ class Release:
             labels[REPLICAS_LABEL] = json_records.dump(_Replicas(running))
         if not set(finished) <= set(self.finished):
             labels[FINISHED_LABEL] = ",".join(sorted({*finished, *self.finished} - {""}))
-        if labels == spec["Labels"]:
-            return None
+        return None if labels == spec["Labels"] else self._with_labels(labels)
+
+    def _with_labels(self, labels: Mapping[str, str]) -> ObjectRequest:
         path = f"/configs/{self.entry['ID']}/update?version={self.entry['Version']['Index']}"
-        return ObjectRequest(self.name, path, {**spec, "Labels": labels})
+        return ObjectRequest(self.name, path, {**self.entry["Spec"], "Labels": labels})
 
 
 @frozen_dataclass
@@ -218,6 +229,10 @@ class History:
     def service_names(self) -> set[str]:
         return {name for each in self.releases for name in each.content.services}
 
+    @property
+    def inputs(self) -> Inputs | None:
+        return newest_inputs({each.number: each.origin for each in self.releases})
+
     def as_seen(self, seen: Observation) -> History:
         """Return the history in which the current release is up, if the Swarm shows that."""
         current = self.current
@@ -235,11 +250,15 @@ class History:
         return used_files([service for each in kept for service in each.content.swarm_services])
 
     def additions(
-        self, contents: Sequence[tuple[Content, str]], rollback_to: Release | None = None
+        self,
+        contents: Sequence[tuple[Content, str]],
+        rollback_to: Release | None = None,
+        origin: Origin | None = None,
     ) -> list[ObjectRequest]:
         """Return the requests that store these as the next releases, each with its result.
 
         A rollback does not run what has finished in its release, and so has to inherit that list.
+        `origin` is that of the last one.
         """
         prefix = self.stack
         if len(prefix) > _MAX_PREFIX:
@@ -250,6 +269,8 @@ class History:
             labels = {STACK_LABEL: self.stack, RELEASE_LABEL: str(number), RESULT_LABEL: result}
             if rollback_to and any(rollback_to.finished):
                 labels[FINISHED_LABEL] = ",".join(rollback_to.finished)
+            if origin and number == self.last_number + len(contents):
+                labels[ORIGIN_LABEL] = json_records.dump(origin)
             body = {
                 "Name": name,
                 "Labels": labels,

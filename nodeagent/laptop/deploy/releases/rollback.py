@@ -149,6 +149,8 @@ def list_releases(history: History) -> Iterator[str]:
         if release is history.current or release is previous:
             remarks.append("current" if release is history.current else "previous")
         yield one_line(f"Release {release.number}, {_time(release)}: {', '.join(remarks)}")
+        if origin := release.origin.describe():
+            yield one_line(f"  {origin}")
         if index == 0:
             continue
         for name, changes in release.content.changes_since(history.releases[index - 1].content):
