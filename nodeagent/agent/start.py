@@ -21,6 +21,7 @@ from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.cluster_backups.schedule import BackupTimer
 from nodeagent.agent.features.drain.shutdown import ShutdownDrain
 from nodeagent.agent.features.heartbeat import HeartbeatTimer
+from nodeagent.agent.features.images.schedule import ImagesTimer
 from nodeagent.agent.features.listeners.report import ListenerReporter
 from nodeagent.agent.features.listeners.thread import ListenersThread
 from nodeagent.agent.features.overlay_fdb import FdbRepairTimer
@@ -137,6 +138,7 @@ def run(loop: Loop, node_spec: Spec) -> None:
             listeners.after_round,
             shutdown_drain.after_round,
             dns_server.after_round,
+            ImagesTimer(host).after_round,
             SelfTestTimer(host).after_round,
             FdbRepairTimer(host).after_round,
             BaselineTimer(host).after_round,

@@ -8,6 +8,7 @@ from nodeagent.agent.classic import port, signing
 from nodeagent.agent.converge.plan import AnyStep
 from nodeagent.agent.features import encryption, jobs, ports, room, self_test
 from nodeagent.agent.features.drain import drain
+from nodeagent.agent.features.images import images
 from nodeagent.agent.features.updates import updates
 from nodeagent.agent.features.volumes import volumes
 from nodeagent.agent.features.volumes.location import locations
@@ -46,6 +47,7 @@ _LATER_STEPS: tuple[AnyStep, ...] = (
     signing.STEP,
     encryption.STEP,
     awaited.STEP,
+    images.STEP,
     swarm.STEP,
     services.STEP,
     jobs.STEP,

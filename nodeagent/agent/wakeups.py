@@ -14,6 +14,7 @@ from functools import partial
 
 from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.converge.cycle import Cycle
+from nodeagent.agent.features.images.records import directories_key, images_key
 from nodeagent.agent.features.volumes.location import disks
 from nodeagent.agent.steps import quorum, swarm_mode
 from nodeagent.core import paths
@@ -37,8 +38,8 @@ STEPS_FOR_TUNNELS = frozenset({"ports", "encryption"})
 # drain. A node's report on its volumes must not be outdated when it stops a drain.
 STEPS_FOR_DRAIN = frozenset({"members", "locations", "drain", "updates"})
 STEPS_FOR_RESTART_LOCK = frozenset({"restart", "updates"})
-# A command that releases its lock may have started or stopped services on volumes, or left a job.
-STEPS_FOR_DATA_LOCK = frozenset({"jobs", "locations", *STEPS_FOR_RESTART_LOCK})
+# A command that releases its lock may have changed the services, or left a job.
+STEPS_FOR_DATA_LOCK = frozenset({"images", "jobs", "locations", *STEPS_FOR_RESTART_LOCK})
 
 # See `RateLimit`.
 BURST_S = 20.0
@@ -267,6 +268,8 @@ def _steps_for(keys: KvKeys, key: str) -> frozenset[str]:
         keys.unidentified_volumes: frozenset({"locations"}),
         keys.directories_news: frozenset({"locations"}),
         keys.recorded_directories(node): frozenset({"locations"}),
+        images_key(keys): frozenset({"images"}),
+        directories_key(keys): frozenset({"images"}),
         keys.drain_request(node): STEPS_FOR_DRAIN,
         keys.drain_status(node): STEPS_FOR_DRAIN,
         keys.restart_lock: STEPS_FOR_RESTART_LOCK,

@@ -249,6 +249,9 @@ INTERNAL_COMMANDS = {
     "serve-images": Command(
         "internal_commands", "serve the cluster's images; nodeagent-images.service runs it"
     ),
+    "images-here": Command(
+        "internal_commands", "keep this node's images and directories; the agent runs it"
+    ),
     "repair-fdb": Command(
         "internal_commands", "restore missing VXLAN forwarding (FDB) entries; the agent runs it"
     ),

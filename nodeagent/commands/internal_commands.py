@@ -43,6 +43,10 @@ def add_to(commands: Any) -> None:
     about = "only remove the copies that a killed job left behind"
     parser.add_argument("--tidy", action="store_true", help=about)
 
+    parser = add("images-here", run_images_here)
+    about = "unpack and remove directories, instead of working on the store"
+    parser.add_argument("--directories", action="store_true", help=about)
+
     example = "sudo nodeagent unpause-containers 4c01db0b339c"
     parser = add("unpause-containers", run_unpause_containers, example)
     parser.add_argument("ids", nargs="*", metavar="ID", help="the id of a container")
@@ -215,6 +219,26 @@ def run_volumes_here(arguments: argparse.Namespace) -> int:
             group_backup.remove_copies(local.host)  # there may be some after a power cut, too
         if is_ours and not arguments.tidy:
             VolumeJob(local.spec, local.host, VolumeEngine()).run_due_tasks()
+    return Exit.OK
+
+
+def run_images_here(arguments: argparse.Namespace) -> int:
+    """Return 0 once the job has written its report, whatever that says."""
+    require_root("images-here")
+    from nodeagent.machine.host_wrappers import without_sd_notify
+    from nodeagent.machine.local_host import local_host
+
+    host = without_sd_notify(local_host())
+    if arguments.directories:
+        from nodeagent.agent.features.images import directories_job
+
+        directories_job.run(host)
+    else:
+        from nodeagent.agent.features.images.store_job import StoreJob
+        from nodeagent.agent.steps import node_spec
+        from nodeagent.machine.image_store.store import ClusterImages
+
+        StoreJob(node_spec.load(host), host, ClusterImages()).run()
     return Exit.OK
 
 

@@ -47,6 +47,7 @@ STEP_LAYERS = {
     "signing": "swarm",
     "encryption": "swarm",
     "awaited": "swarm",
+    "images": "swarm",
     "swarm": "swarm",
     "services": "swarm",
     "jobs": "swarm",

@@ -34,8 +34,10 @@ ReasonCode = Literal[
     "no-socket-activation",  # dockerd takes no sockets from systemd
     "engine-port-closed",
     # Of the Swarm
-    "report-due",  # the node's volumes or containers have changed; nothing is wrong
+    "report-due",  # services, volumes or containers have changed; nothing is wrong
     "data-fault",  # such as a lost volume or two writers; only one server reports it
+    "image-lost",  # no running server has an image or a directory that a service needs
+    "image-not-copied",  # a server may have it, but it has not reached this node
     "membership-not-loaded",  # it is on the disk, and the Engine reports no Swarm
     "worker-is-manager",  # it was promoted, or has joined with the managers' token
     "swarm-locked",  # by autolock, until `docker swarm unlock`

@@ -10,7 +10,7 @@ import re
 from dataclasses import replace
 
 from nodeagent.agent.features.service_failures.records import PortHolder, excerpt, printable
-from nodeagent.core import error_texts, paths
+from nodeagent.core import error_texts, paths, port_numbers
 from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.engine.facts import innermost_error
 from nodeagent.diagnose.services.exits import (
@@ -39,6 +39,7 @@ from nodeagent.diagnose.services.task_context import (
 )
 from nodeagent.diagnose.services.variables import odd_variables
 from nodeagent.machine.docker import image_names
+from nodeagent.machine.image_store import references
 from nodeagent.shared.findings import Remedy
 from nodeagent.shared.fixes import A_SERVER, safe
 
@@ -355,15 +356,20 @@ _LOGIN_REFUSED = (
 )
 _LOGIN_WANTED = r"(?i)unauthorized|\bdenied\b|forbidden|authentication required|insufficient_scope"
 _MAY_NOT_EXIST = "repository does not exist"
+_WRONG_PLATFORM = (
+    r"no matching manifest|no match for platform|cannot be used on this platform"
+    r"|does not (match|provide) the specified platform"
+)
+_NO_SPACE_FOR_PULL = KnownError(
+    "pull-no-space",
+    f"(?i){error_texts.DISK_FULL}",
+    "$node has no disk space left for the image $image",
+    look=(DIAGNOSE, "docker system df"),
+)
 
 # The registry was not reached, or its answer could not be used.
 _TRANSFER_ERRORS = (
-    KnownError(
-        "pull-no-space",
-        f"(?i){error_texts.DISK_FULL}",
-        "$node has no disk space left for the image $image",
-        look=(DIAGNOSE, "docker system df"),
-    ),
+    _NO_SPACE_FOR_PULL,
     KnownError(
         "pull-rate-limit",
         r"toomanyrequests|Too Many Requests|rate limit",
@@ -373,8 +379,7 @@ _TRANSFER_ERRORS = (
     ),
     KnownError(
         "pull-platform",
-        r"no matching manifest|no match for platform|cannot be used on this platform"
-        r"|does not (match|provide) the specified platform",
+        _WRONG_PLATFORM,
         "the image $image is not built for the platform of $node, $platform",
         "build it for that platform too, or keep the service off such nodes with a constraint on "
         "node.platform.arch",
@@ -468,6 +473,29 @@ _NOT_FOUND_ERRORS = (
         settings=("Image",),
     ),
 )
+# Of an image in the cluster's own store, which has no logins, and which the node itself serves.
+_CLUSTER_PULL_ERRORS = (
+    _NO_SPACE_FOR_PULL,
+    KnownError(
+        "pull-platform",
+        _WRONG_PLATFORM,
+        "its image is not built for the platform of $node, $platform",
+        "deploy $stack again, which builds it for the nodes that the cluster has now",
+    ),
+    KnownError(
+        "cluster-image-endpoint",
+        r"connection refused",
+        "$node cannot pull its image: nodeagent does not serve the cluster's images there",
+        "the node's nodeagent may be older than this feature, or its socket unit is stopped",
+        look=(f"systemctl status {paths.IMAGES_SOCKET_UNIT}", DIAGNOSE),
+    ),
+    KnownError(
+        "cluster-image-lost",
+        r"manifest unknown|unknown blob|blob unknown|not found|\b404\b",
+        "$node cannot pull its image: no server that it reaches has it",
+        "start any server that is down; if all are running, deploy $stack again",
+    ),
+)
 
 
 def _explain_pull(task: TaskContext) -> Explanation | None:
@@ -480,14 +508,12 @@ def _explain_pull(task: TaskContext) -> Explanation | None:
         error = task.error
     if task.image.startswith("sha256:"):
         return _local_image(task, "an image that is named by its id is never pulled")
+    if references.image_digest(task.template.image):
+        return _explain_cluster_pull(task, error)
     if not error:
         return _unknown_pull_error(task)
     quote = f"the pull's error: {innermost_error(error)}"
-    platform = task.node_description.platform
-    values = {
-        "registry": _registry(task.image),
-        "platform": printable(f"{platform.os or '?'}/{platform.architecture or '?'}"),
-    }
+    values = {"registry": _registry(task.image), "platform": _platform(task)}
     # Nothing says whether the registry has it, and a name like this is what a local build gets.
     if values["registry"] == DOCKER_HUB and "@" not in task.template.image:
         may_be_local = (
@@ -507,6 +533,26 @@ def _explain_pull(task: TaskContext) -> Explanation | None:
             look=[DIAGNOSE],
         )
     )
+
+
+def _explain_cluster_pull(task: TaskContext, error: str) -> Explanation:
+    """Explain a pull of an image that `deploy` has sent; `error` is "" if it is not known."""
+    quote = f"the pull's error: {innermost_error(error)}" if error else ""
+    values = {"platform": _platform(task), "stack": task.stack}
+    known = task.explain_known(_CLUSTER_PULL_ERRORS, error, quote, **values) if error else None
+    return known or task.explanation(
+        "cluster-image-not-pulled",
+        f"{task.node} could not get its image from the cluster's servers",
+        quote,
+        f"a node fetches it from TCP port {port_numbers.FILES_PORT} of any server; if `nodeagent "
+        f"status` says that no server has it, deploy {task.stack} again",
+        look=[DIAGNOSE],
+    )
+
+
+def _platform(task: TaskContext) -> str:
+    platform = task.node_description.platform
+    return printable(f"{platform.os or '?'}/{platform.architecture or '?'}")
 
 
 def _explain_login(task: TaskContext, error: str, quote: str) -> Explanation | None:

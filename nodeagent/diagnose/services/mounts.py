@@ -23,6 +23,7 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.services.failures import Explanation
 from nodeagent.diagnose.services.logs import trouble_in_log
 from nodeagent.diagnose.services.task_context import DIAGNOSE, KnownError, TaskContext
+from nodeagent.machine.image_store.references import directory_digest
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import FileReference, Mount
 from nodeagent.shared.fixes import loses_data
@@ -236,6 +237,14 @@ def explain_mount(task: TaskContext) -> Explanation | None:
 def _missing_source(task: TaskContext, source: str) -> Explanation:
     cause = f"{excerpt(source)}, the source of a bind mount, does not exist on {task.node}"
     target = _target_of(task, source)
+    if target is not None and directory_digest(source):
+        return task.explanation(
+            "cluster-directory-missing",
+            f"the project's directory for {printable(target)} is not unpacked on {task.node}",
+            "the node's agent fetches it from a server, so do not create it; if `nodeagent status` "
+            f"says that no server has it, deploy {task.stack} again",
+            look=[DIAGNOSE],
+        )
     if target is None or not _is_data_directory(source, target):
         return task.explanation(
             "bind-file-missing",

@@ -8,6 +8,7 @@ from typing import TypedDict
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.services.failures import join_names, update_command
 from nodeagent.diagnose.services.tasks import read_listing
+from nodeagent.machine.image_store.references import directory_digest
 from nodeagent.shared.findings import Check, Facts, Finding, note
 from nodeagent.shared.volumes.mounts import local_mounts
 
@@ -45,7 +46,7 @@ def _find_unspread(context: Context) -> list[UnspreadService]:
                 replicas=service.replicas,
                 node=swarm.node_of(tasks[0]).name,
                 free_nodes=free,
-                bind_sources=binds,
+                bind_sources=[each for each in binds if not directory_digest(each)],
             )
             found.append(unspread)
     return found

@@ -78,6 +78,11 @@ class TaskContext:
         return printable(self.template.image).partition("@")[0]
 
     @property
+    def stack(self) -> str:
+        """What to deploy again, for a sentence."""
+        return f"the stack {printable(self.service.stack)}" if self.service.stack else "its stack"
+
+    @property
     def quoted_error(self) -> str:
         """The task's error as a line of evidence; "" if it has none."""
         return f"the task's error: {innermost_error(self.error)}" if self.error else ""

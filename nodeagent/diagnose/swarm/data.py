@@ -17,7 +17,7 @@ from nodeagent.diagnose.engine.data_root import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.services.failures import update_command
 from nodeagent.diagnose.services.tasks import list_services, read_snapshot
-from nodeagent.diagnose.steps import all_steps
+from nodeagent.diagnose.steps import all_steps, find_step
 from nodeagent.machine.model import Entry, JsonObject, short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
@@ -282,6 +282,19 @@ def _check_postponed(facts: Facts) -> Iterator[Finding]:
             )
 
 
+def _check_stored_images(facts: Facts) -> Iterator[Finding]:
+    """It is a warning, since running tasks go on. If one cannot start, use.tasks fails."""
+    step = find_step(facts, "images")
+    if step.get("code") == "image-lost":
+        yield warning(cause=step["sentence"], code="image-lost", is_persistent=True)
+    elif step.get("code") == "image-not-copied":
+        yield warning(
+            cause="an image or a directory that a service needs cannot be copied to this node",
+            code="image-not-copied",
+            evidence=(step.get("detail") or step["sentence"],),
+        )
+
+
 # -- Cluster backups
 
 BACK_UP_NOW = (safe("nodeagent backup --now"),)
@@ -392,6 +405,7 @@ CHECKS = (
     Check(DATA_CHECK, "swarm", "each volume has its data, and no second writer", _check_locations),
     Check("swarm.data", "swarm", "no service puts its data at risk", _check_data),
     Check("swarm.postponed", "swarm", "no restart or update is postponed", _check_postponed),
+    Check("swarm.images", "swarm", "the images from `deploy` are there", _check_stored_images),
     Check("swarm.backups", "swarm", "the cluster has a recent backup", _check_backups),
     Check("swarm.volumes", "swarm", "this node's volumes are backed up", _check_volume_backups),
 )

@@ -22,7 +22,7 @@ from typing import Any
 from nodeagent.core import paths
 from nodeagent.machine.image_store import manifests, peers
 from nodeagent.machine.image_store.references import DIGEST, directory_digest, directory_path
-from nodeagent.machine.image_store.store import CHUNK_BYTES, ClusterImages, _is_expired, room_in
+from nodeagent.machine.image_store.store import CHUNK_BYTES, ClusterImages, is_expired, room_in
 from nodeagent.machine.linux import system_calls
 
 THIS_NODE = "this node"  # in place of a server's address: its own store
@@ -58,7 +58,7 @@ def remove_directories(
         for digest in needed:
             _lease(digest).unlink(missing_ok=True)
         present = {directory_digest(str(path)) for path in scratch.parent.iterdir()} - {""}
-        unneeded = {each for each in present.difference(needed) if _is_expired(_lease(each))}
+        unneeded = {each for each in present.difference(needed) if is_expired(_lease(each))}
         for digest in unneeded.difference(list_mounted() if unneeded else ()):
             _lease(digest).unlink(missing_ok=True)
             os.rename(directory_path(digest), scratch)

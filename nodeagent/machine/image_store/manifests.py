@@ -68,7 +68,7 @@ def parse(content: bytes) -> tuple[str, list[Descriptor]]:
         parts = [Descriptor(it["mediaType"], it["digest"], int(it["size"])) for it in entries]
         if not all(DIGEST.fullmatch(part.digest) for part in parts):
             raise ValueError("a digest is invalid")
-    except (KeyError, TypeError) as error:
+    except (KeyError, TypeError, OverflowError, RecursionError) as error:
         raise ValueError("it is not a manifest") from error
     return INDEX if is_index else MANIFEST, parts
 

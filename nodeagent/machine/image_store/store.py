@@ -15,7 +15,7 @@ import os
 import shutil
 import tempfile
 import time
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from typing import IO
 
@@ -86,8 +86,9 @@ class ClusterImages:
         with path.open("rb") as file:
             try:
                 yield from verified(digest, iter(lambda: file.read(chunk_bytes), b""))
-            except DamagedBlob:
-                path.unlink(missing_ok=True)
+            except OSError as error:
+                if isinstance(error, DamagedBlob) or error.errno == errno.EIO:
+                    path.unlink(missing_ok=True)
                 raise
 
     def manifest(self, digest: str) -> tuple[str, list[Descriptor]] | None:
@@ -131,18 +132,20 @@ class ClusterImages:
 
     # -- Collecting
 
-    def garbage(self, images: Collection[str]) -> set[str]:
-        """Return the blobs that neither these images nor a lease need."""
-        needed = {*images, *self._leased()}
-        needed |= {part.digest for each in needed for part in self.parts(each)}
-        return self.digests() - needed
+    def collect(self, list_needed: Callable[[], Collection[str]]) -> None:
+        """Delete the blobs that neither a lease nor one of the listed images needs.
 
-    def collect(self, images: Collection[str]) -> None:
-        """Delete `garbage` and what killed commands have left, and list the images in the index."""
+        A command ends its lease as soon as a release refers to its images. So the listing is made
+        after the leases are read, while no new lease can be taken. If it raises, all stay.
+        """
         with self._locked():
-            for digest in self.garbage(images):
+            leased = self._leased()
+            images = list_needed()
+            needed = {*images, *leased}
+            needed |= {part.digest for each in needed for part in self.parts(each)}
+            for digest in self.digests() - needed:
                 self.path(digest).unlink(missing_ok=True)
-            for path in filter(_is_expired, list(self._leases.iterdir())):
+            for path in filter(is_expired, list(self._leases.iterdir())):
                 path.unlink(missing_ok=True)
             for path in self._incoming.iterdir():
                 _remove_if_abandoned(path)
@@ -152,7 +155,7 @@ class ClusterImages:
         digests = set()
         for path in self._leases.glob("*"):
             with contextlib.suppress(FileNotFoundError):
-                if not _is_expired(path):
+                if not is_expired(path):
                     digests.update(DIGEST.findall(path.read_text("ascii", "replace")))
         return digests
 
@@ -201,7 +204,8 @@ class ClusterImages:
             os.fsync(directory)
 
 
-def _is_expired(path: Path) -> bool:
+def is_expired(path: Path) -> bool:
+    """Whether the lease in this file is over, or was never taken."""
     try:
         return abs(time.time() - path.stat().st_mtime) > LEASE_S
     except FileNotFoundError:

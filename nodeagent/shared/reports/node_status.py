@@ -29,7 +29,7 @@ Status = Mapping[str, Any]  # docs/status.schema.json describes it
 Step = Mapping[str, Any]  # one of its `steps`
 MAIN_STEPS = ("consul", "engine", "quorum", "swarm")  # shown on a healthy node
 # Of steps that count as done anyway.
-FAILURE_CODES = ("step-retried", "self-test-failed", "data-fault")
+FAILURE_CODES = ("step-retried", "self-test-failed", "data-fault", "image-lost", "image-not-copied")
 STATE_SYMBOLS = {  # what is printed for each state of a step
     "done": "ok",
     "changing": "..",

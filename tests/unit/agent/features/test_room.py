@@ -300,6 +300,19 @@ def test_a_worker_removes_by_a_servers_answer_and_leaves_no_key() -> None:
     assert server.consul.get(key) == {}
 
 
+def test_images_from_the_clusters_store_are_pruned_like_any_others() -> None:
+    world = ready_cluster()
+    server, [swarm] = world.machines["server11"], world.swarms.values()
+    names = [f"127.0.0.1:8310/shop_web@{sha256(each)}" for each in "123"]
+    pulled = [image(each, tags=(), digests=(each,)) for each in names]
+    swarm.orchestrator.services["app"] = service(names[2], names[1])
+    server.engine_images.images = [replace(each, task_names=each.digests) for each in pulled]
+    round_of(server)
+    server.engine_images.images, server.engine_images.other_bytes = list(pulled), 80 * GB
+    round_of(server)
+    assert server.engine_images.images == pulled[1:]
+
+
 def test_a_paused_node_only_names_the_image() -> None:
     _, server = short_of_space("server12")
     assert round_of(server, paused="paused").message.startswith("remove the image app:1")

@@ -114,6 +114,31 @@ CASES = (
         "the step restart has postponed",
         {"steps": [{"name": "restart", "state": "waiting", "sentence": "x", "code": "local-data"}]},
     ),
+    Case(
+        "lost",
+        "swarm.images",
+        "deploy shop again",
+        {
+            "steps": [
+                {
+                    "name": "images",
+                    "state": "done",
+                    "sentence": "deploy shop again",
+                    "code": "image-lost",
+                }
+            ]
+        },
+    ),
+    Case(
+        "not-copied",
+        "swarm.images",
+        "cannot be copied to this node",
+        {
+            "steps": [
+                {"name": "images", "state": "done", "sentence": "x", "code": "image-not-copied"}
+            ]
+        },
+    ),
     Case("old-backup", "swarm.backups", "the last is 4 h old", backups(4)),
     Case(
         "backup-not-sent",

@@ -419,3 +419,40 @@ def test_an_image_without_a_registry_may_have_been_built_on_a_node(
         report=report(pull_error=error),
     )
     assert ("never pushed" in " ".join(explain_failed_task(failed).evidence)) == may_be_local
+
+
+STORED = f"127.0.0.1:8310/shop_web@sha256:{ID}"
+OF_ENDPOINT = 'Get "http://127.0.0.1:8310/v2/": '
+
+
+@pytest.mark.parametrize(
+    ("pull_error", "kind"),
+    [
+        ("", "cluster-image-not-pulled"),
+        (f"manifest for {STORED} not found: manifest unknown", "cluster-image-lost"),
+        (f'failed to resolve reference "{STORED}": {STORED}: not found', "cluster-image-lost"),
+        (f"{OF_ENDPOINT}dial tcp 127.0.0.1:8310: connection refused", "cluster-image-endpoint"),
+        ("received unexpected HTTP status: 503 Service Unavailable", "cluster-image-not-pulled"),
+        (f"pull access denied for {STORED}, may require a login", "cluster-image-not-pulled"),
+        ("no matching manifest for linux/arm64/v8 in the manifest list entries", "pull-platform"),
+        ("failed to register layer: write /x: no space left on device", "pull-no-space"),
+    ],
+)
+def test_an_image_of_the_cluster_needs_no_registry(pull_error: str, kind: str) -> None:
+    found = explain(
+        f"No such image: {STORED}",
+        container={"Image": STORED},
+        report=report(pull_error=pull_error),
+    )
+    advice = [line for line in found.evidence if not line.startswith("the pull's error")]
+    assert (found.kind, found.fix) == (kind, ())
+    assert not any(word in f"{found.cause} {advice}" for word in ("login", "registry", "push"))
+
+
+def test_a_missing_directory_of_the_project_is_not_to_be_created() -> None:
+    source = f"/var/lib/nodeagent/directories/{ID}"
+    spec = {"Name": "shop_web", "Labels": {"com.docker.stack.namespace": "shop"}}
+    found = explain(NO_SOURCE + source, container=bind(source, "/srv"), service={"Spec": spec})
+    assert found.kind == "cluster-directory-missing"
+    assert "deploy the stack shop again" in found.evidence[0]
+    assert "mkdir" not in str(found)

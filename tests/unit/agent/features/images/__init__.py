@@ -1,0 +1,1 @@
+"""Tests of nodeagent/agent/features/images/."""
