@@ -6,8 +6,10 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 from pathlib import Path
+from typing import BinaryIO
 
 STANDARD_INPUT = Path("-")
 
@@ -32,6 +34,11 @@ def decode(data: bytes) -> str:
     begin with an ASCII character, as YAML and JSON do here.
     """
     return data.decode(json.detect_encoding(data))
+
+
+def open_without_blocking(path: str) -> BinaryIO:
+    """Open a regular file, even if a pipe has replaced it since it was listed; raises OSError."""
+    return open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb")
 
 
 def is_zero_filled(data: bytes) -> bool:

@@ -20,6 +20,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.quantities import MIB
 from nodeagent.laptop.deploy.build.local_image import LocalImage, LocalLayer, gzipped
 from nodeagent.machine.image_store import manifests
+from nodeagent.machine.input_file import open_without_blocking
 
 CHUNK_BYTES = MIB
 LAYER_BYTES = MIB  # on average, unless that would make more than MAX_LAYERS
@@ -85,8 +86,7 @@ def read_chunks(member: Member) -> Iterator[bytes]:
         return
     remaining = member.size
     try:
-        # Without O_NONBLOCK, a pipe that has replaced the file would block.
-        with open(os.open(member.source, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+        with open_without_blocking(member.source) as file:
             while remaining and (chunk := file.read(min(remaining, CHUNK_BYTES))):
                 remaining -= len(chunk)
                 yield chunk

@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import gzip
 import os
 import stat
 import tarfile
@@ -16,7 +17,8 @@ from nodeagent.machine.image_store import store as store_module
 from nodeagent.machine.image_store.directories import remove_directories, unpack_directories
 from nodeagent.machine.image_store.references import directory_path
 from nodeagent.machine.image_store.store import ClusterImages, verified
-from tests.unit.machine.image_store.stored import archive, entry, link, put_image
+from tests.unit.laptop.deploy.build.test_directories import layers_of, pack
+from tests.unit.machine.image_store.stored import archive, entry, link, put, put_image
 
 PAGE = archive(entry("index.html", b"hello"))
 
@@ -68,6 +70,18 @@ def test_layers_are_applied_in_order(store):
     unpack_directories([digest], [])
     assert contents(digest) == {"a/x": b"new", "c": b"file", "big": large}
     assert Path(directory_path(digest), "b/up").read_bytes() == b"new"
+
+
+@pytest.mark.parametrize("names", [[], ["a/b\n", "x" * 200, os.fsdecode(b"\xff")]])
+def test_it_unpacks_what_deploy_has_packed(store, tmp_path, names):
+    (tmp_path / "site/a" if names else tmp_path / "site").mkdir(parents=True)
+    for name in names:
+        (tmp_path / "site" / name).write_bytes(b"text")
+    digest, image = pack(tmp_path / "site")
+    put(store, *(gzip.decompress(b"".join(each.read_gzipped())) for each in layers_of(image)))
+    assert put(store, *manifests.assemble(image.configs, store.size)) == digest
+    unpack_directories([digest], [])
+    assert contents(digest) == dict.fromkeys(names, b"text")
 
 
 def test_containers_can_read_it_and_users_of_the_node_cannot(store):
