@@ -17,7 +17,7 @@ from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
 from nodeagent.laptop import disruption, encryption, last_backup, remove
-from nodeagent.laptop.adopt.adopt import Adopter
+from nodeagent.laptop.adopt.adopt import Adopter, refuse_services_in_store
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
 from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.machines.machine_list import Target
@@ -29,7 +29,9 @@ from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.status import find_unlisted_nodes
 from nodeagent.laptop.teardown import reset_all, save_keys
+from nodeagent.machine.image_store.references import stored_digests
 from nodeagent.machine.network.http_download import WebFetcher
+from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.machine.terminal import confirm
 from nodeagent.shared.disruption import Disruption
 
@@ -131,14 +133,22 @@ def describe_uninstall(cluster: RemoteCluster, states: Mapping[Target, NodeState
 
 
 def _describe_services(cluster: RemoteCluster, states: Mapping[Target, NodeState]) -> str:
+    services = _list_services(cluster, states)
+    if services is None:
+        return "Its services could not be listed."
+    names = sorted(one_line(service.name[:64]) for service in services)
+    return f"Its services: {', '.join(names) or 'none'}."
+
+
+def _list_services(
+    cluster: RemoteCluster, states: Mapping[Target, NodeState]
+) -> Sequence[SwarmService] | None:
     for machine, state in states.items():
         # A request to its socket would start an Engine that is stopped.
         if machine.role == "server" and state.engine_version and not state.is_classic:
             with contextlib.suppress(HostError):
-                services = RemoteServices(cluster, [machine]).read(timeout_s=0)[0].services
-                names = sorted(one_line(service.name[:64]) for service in services)
-                return f"Its services: {', '.join(names) or 'none'}."
-    return "Its services could not be listed."
+                return RemoteServices(cluster, [machine]).read(timeout_s=0)[0].services
+    return None
 
 
 def _adopted(states: Mapping[Target, NodeState]) -> list[Target]:
@@ -170,6 +180,8 @@ def check(
         node_state.refuse_paused(cluster, machine, state)
     if adopted:
         encryption.check_is_off(directory)
+        services = _list_services(cluster, states) or ()
+        refuse_services_in_store([each.name for each in services if stored_digests(each.spec)])
     if adopted and not any(machine.role == "server" for machine in adopted):
         command = shell_command("nodeagent", "push", directory.path)
         raise RefusedError(

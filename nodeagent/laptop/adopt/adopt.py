@@ -249,6 +249,7 @@ class Adopter:
         adopted = [member.target for member in self._adopted_members(survey)]
         ssh = self.ssh
         encryption.check_is_off(ssh.directory)
+        refuse_services_in_store(survey.manager.services_in_store)
         for notice in renewal.save_before_reset(ssh.directory, ssh.shell, adopted, ssh.pki):
             ssh.say(notice)
         for member in self._adopted_members(survey):
@@ -273,6 +274,16 @@ class Adopter:
             node.check(node.call(function))
         except HostError as error:
             raise HostError("continue on", member.name, error.cause) from error
+
+
+def refuse_services_in_store(services: Sequence[str]) -> None:
+    """Raise RefusedError for these services of a Swarm that is to keep running."""
+    if services:
+        raise RefusedError(
+            "these services would lose the images or directories that nodeagent keeps for them: "
+            f"{one_line(', '.join(sorted(services)))}. First deploy them with images from a "
+            "registry that contain those files, or remove them"
+        )
 
 
 def _find_manager(given_targets: Sequence[Target], answers: Sequence[Answer]) -> SwarmMachineFacts:

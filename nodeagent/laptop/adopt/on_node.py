@@ -16,6 +16,7 @@ from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.engine_requests import ask_engine_or_none, has_autolock
 from nodeagent.machine.docker.responses import parse_swarm_node
+from nodeagent.machine.image_store.references import stored_digests
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.ssh.login import RemoteResult
@@ -54,6 +55,7 @@ class SwarmMachineFacts:
     has_autolock: bool
     services: int
     node_entries: tuple[JsonObject, ...]  # of `GET /nodes`; none without a leader
+    services_in_store: tuple[str, ...] = ()  # that need the cluster's images or directories
 
     @cached_property
     def nodes(self) -> tuple[SwarmNode, ...]:
@@ -93,6 +95,9 @@ def swarm_member() -> SwarmMachineFacts:
         has_autolock=has_autolock(info),
         services=len(services),
         node_entries=tuple(map(_without_details, nodes)),
+        services_in_store=tuple(
+            it["Spec"]["Name"] for it in services if stored_digests(it["Spec"])
+        ),
     )
 
 

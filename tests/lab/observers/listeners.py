@@ -12,6 +12,7 @@ ON_ALL_NODES = {
     ("udp", "-", 53, "systemd-resolve"),
     ("tcp", "*", 5355, "systemd-resolve"),  # LLMNR; the distribution's
     ("udp", "*", 5355, "systemd-resolve"),
+    ("tcp", "-", port_numbers.FILES_PORT, "systemd"),  # nodeagent-images.socket
     ("tcp", "-", 8500, "consul"),
     ("tcp", "-", 8600, "consul"),
     ("udp", "-", 8600, "consul"),
@@ -45,5 +46,7 @@ def listeners(machine: Machine) -> set[tuple[str, str, int, str]]:
         where = {machine.address: "cluster", "0.0.0.0": "*", "[::]": "*"}.get(address, "-")
         assert where != "-" or address.startswith("127.") or address == "169.254.53.53", line
         name = process[0].split('"')[1] if process else ""
+        if '("systemd",' in line:  # the service that a socket has started has it, too
+            name = "systemd"
         found.add((kind, where, 0 if name == "containerd" else int(port), name))
     return found

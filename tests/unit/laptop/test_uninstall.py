@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop import uninstall
+from nodeagent.machine.image_store.references import image_reference
 from nodeagent.shared.records.swarm_records import Adoption
 from tests.unit.laptop.nodes import Laptop
 
@@ -34,6 +35,16 @@ def test_later_servers_leave_and_the_manager_counts_only_itself() -> None:
     assert run(laptop) == ["alder"]
     assert [name for name, node in laptop.shell.nodes.items() if node.is_installed] == ["alder"]
     assert laptop["alder"].settings["servers"] == 1
+
+
+def test_an_adopted_swarm_does_not_lose_the_images_that_it_runs(monkeypatch) -> None:
+    laptop, service = adopted("alder"), Mock()
+    image = image_reference("web", "sha256:" + "0" * 64)
+    service.name, service.spec = "shop_web", {"TaskTemplate": {"ContainerSpec": {"Image": image}}}
+    monkeypatch.setattr(uninstall, "_list_services", lambda *_: [service])
+    with pytest.raises(RefusedError, match="shop_web"):
+        run(laptop)
+    assert all(node.is_installed for node in laptop.shell.nodes.values())
 
 
 def test_a_directory_that_cannot_identify_its_cluster_needs_an_option() -> None:

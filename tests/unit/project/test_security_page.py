@@ -87,7 +87,7 @@ def test_the_ports_are_those_that_listen() -> None:
     stated = set()
     for line in table.splitlines():
         ports, _, where = (cell.strip() for cell in line.strip("|").split("|"))
-        if " of 169" in ports or "whose spec" in where:
+        if " of 169" in ports or " of 127" in ports or "whose spec" in where:
             continue
         for kinds, numbers in re.findall(r"((?:TCP|UDP)(?: and UDP)?) (\d+)", ports):
             stated |= {(kind.lower(), int(numbers), where) for kind in kinds.split(" and ")}

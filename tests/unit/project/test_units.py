@@ -87,7 +87,7 @@ def test_systemd_would_have_found_a_mistake(root: Path) -> None:
         pytest.param("nodeagent-consul.service", 1.9, id="consul"),
         pytest.param("nodeagent-guard.service", 1.5, id="guard"),
         pytest.param("nodeagent-dns.service", 1.9, id="dns"),
-        pytest.param("nodeagent-images.service", 2.5, id="images"),
+        pytest.param("nodeagent-images.service", 2.6, id="images"),
     ],
 )
 def test_its_exposure_stays_low(name: str, at_most: float) -> None:

@@ -229,7 +229,8 @@ def test_a_node_reads_a_servers_blob(server, tmp_path, name, issuer, servers_iss
     assert manifests.digest_of(fetch(digest)) == digest
 
 
-def test_a_server_does_not_ask_others_for_a_node(server):
+@pytest.mark.usefixtures("server")
+def test_a_server_does_not_ask_others_for_a_node():
     with pytest.raises(FileNotFoundError):
         fetch(manifests.digest_of(SMALL))
 
