@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import subprocess
 import tempfile
 import threading
@@ -15,7 +16,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import IO, Any
 
 from nodeagent.core.errors import CommandFailed, CommandTimeout, HostError, as_host_error
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import JsonObject
+from nodeagent.core.quantities import version_numbers
 
 TIMEOUT_S = 60  # the Engine may be at the other end of a slow SSH connection
 SAVE_TIMEOUT_S = 3600
@@ -23,28 +26,49 @@ BUILD_TIMEOUT_S = 6 * 3600  # as long as a job of GitHub Actions may take
 STOP_TIMEOUT_S = 5
 STANDARD_ERROR = 2
 
+_BUILDKIT_WITH_OUTPUTS = (0, 13)  # several for one build
 
-def has_buildx() -> bool:
+
+@frozen_dataclass
+class Buildx:
+    """The plug-in, and the builder that the user has selected."""
+
+    has_allow: bool  # from 0.17 on; some packages do not know their version
+    can_add_layout: bool  # to a build's outputs, as `type=oci`
+
+    def bake(
+        self, compose_file: str, arguments: Sequence[str], variables: Mapping[str, str]
+    ) -> bool:
+        """Return whether the build succeeds. All its output goes to standard error."""
+        # As under Compose, a context or a secret may be anywhere.
+        allowed = ["--allow=fs=*", "--allow=ssh"] if self.has_allow else []
+        with _started(
+            ["buildx", "bake", "--file=-", *allowed, *arguments],
+            BUILD_TIMEOUT_S,
+            stdin=subprocess.PIPE,  # build arguments may be secret
+            stdout=STANDARD_ERROR,
+            env={**os.environ, **variables},
+        ) as process:
+            process.communicate(compose_file.encode())
+            return process.returncode == 0
+
+
+def find_buildx() -> Buildx | None:
+    """Return None without Docker or buildx."""
     try:
-        _run(["buildx", "version"])
+        usage = _run(["buildx", "bake", "--help"])
     except CommandTimeout:
         raise
     except HostError:
-        return False
-    return True
-
-
-def bake(compose_file: str, arguments: Sequence[str], variables: Mapping[str, str]) -> bool:
-    """Return whether `docker buildx bake` succeeds. All its output goes to standard error."""
-    with _started(
-        ["buildx", "bake", "--file", "-", *arguments],
-        BUILD_TIMEOUT_S,
-        stdin=subprocess.PIPE,  # build arguments may be secret
-        stdout=STANDARD_ERROR,
-        env={**os.environ, **variables},
-    ) as process:
-        process.communicate(compose_file.encode())
-        return process.returncode == 0
+        return None
+    if "buildx bake" not in usage:  # without the plug-in, Docker prints its general help
+        return None
+    builder = _run(["buildx", "inspect"])
+    versions = [version_numbers(it) for it in re.findall(r"(?m)^BuildKit version:(.*)", builder)]
+    # The BuildKit of the classic store lacks this label, and cannot write OCI layouts.
+    has_exporter = "org.mobyproject.buildkit.worker.executor" in builder
+    has_outputs = min(versions, default=()) >= _BUILDKIT_WITH_OUTPUTS
+    return Buildx("--allow" in usage, has_exporter and has_outputs)
 
 
 def inspect_image(name: str, platform: str = "", timeout_s: float = TIMEOUT_S) -> JsonObject:

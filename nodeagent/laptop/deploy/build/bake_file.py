@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from nodeagent.core.errors import SpecError
 from nodeagent.laptop.deploy.read.project import Project
@@ -23,9 +23,15 @@ _NOT_PASSED = (
 _SERVICE = "service:"
 _VARIABLES = {
     "BUILDX_NO_DEFAULT_ATTESTATIONS": "1",
-    "BUILDX_BAKE_ENTITLEMENTS_FS": "0",  # as under Compose, a context may be anywhere
     "COMPOSE_PROJECT_NAME": "nodeagent",  # it has no effect, but buildx rejects some names
 }
+
+
+class Output(NamedTuple):
+    """Where a service's image goes."""
+
+    tags: Sequence[str]  # in the user's Docker
+    layout: Path | None = None  # a directory that gets it too
 
 
 @dataclass
@@ -83,37 +89,42 @@ def ssh_keys(section: Mapping[str, Any]) -> list[Path]:
     return [Path(path) for path in section.get("ssh", {}).values() if path]
 
 
-def bake_file(project: Project, tags: Mapping[str, Sequence[str]], platform: str) -> BakeFile:
-    """Return the input that builds the services in `tags` into the user's Docker, with those tags.
-
-    Raises SpecError.
-    """
+def bake_file(project: Project, outputs: Mapping[str, Output], platform: str) -> BakeFile:
+    """Return the input that builds these services. Raises SpecError."""
     file = BakeFile()
-    for key in with_linked(project, tags):
+    for key in with_linked(project, outputs):
         section = project.builds[key].section
         build = {name: value for name, value in section.items() if name not in _NOT_PASSED}
         build["platforms"] = [platform]
-        build["tags"] = list(tags.get(key, ()))
+        build["tags"] = list(outputs[key].tags) if key in outputs else []
         build["cache_to"] = [each for each in section.get("cache_to", ()) if not _is_push(each)]
         file.services[_target(key)] = {"build": build}
         entitlements = list(section.get("entitlements", ()))
         if section.get("privileged"):
             entitlements.append("security.insecure")
         settings = [
-            "output=type=docker" if key in tags else "output=type=cacheonly",
+            *(f"output={each}" for each in _exporters(outputs.get(key))),
             *(f"entitlements={each}" for each in entitlements),
             *(f"no-cache-filter={stage}" for stage in section.get("no_cache_filter", ())),
             *(f"secrets={_secret(file, project, key, use)}" for use in section.get("secrets", ())),
         ]
         file.arguments += [f"--allow={each}" for each in entitlements]
         file.arguments += [f"--set={_target(key)}.{each}" for each in settings]
-    file.arguments += ["--", *map(_target, tags)]
+    file.arguments += ["--", *map(_target, outputs)]
     return file
 
 
 def _target(service: str) -> str:
     """Return the name that buildx gives a service."""
     return service.replace(".", "_")
+
+
+def _exporters(output: Output | None) -> list[str]:
+    if output is None:  # it is only the context of another build
+        return ["type=cacheonly"]
+    if output.layout is None:
+        return ["type=docker"]
+    return ["type=docker", _csv("type=oci", "tar=false", f"dest={output.layout}")]
 
 
 def _is_push(cache: str) -> bool:
@@ -136,8 +147,11 @@ def _secret(file: BakeFile, project: Project, service: str, use: Mapping[str, st
         message = f"the build's secret {key} has no value on this computer"
         hint = "define it under `secrets`, with `file` or `environment`"
         raise SpecError((place.problem(f"service {service}", message, hint),))
-    fields = (f"id={use.get('target') or key}", source)
-    return ",".join('"' + each.replace('"', '""') + '"' for each in fields)  # CSV
+    return _csv(f"id={use.get('target') or key}", source)
+
+
+def _csv(*fields: str) -> str:
+    return ",".join('"' + each.replace('"', '""') + '"' for each in fields)
 
 
 def _escaped(value: Any) -> Any:

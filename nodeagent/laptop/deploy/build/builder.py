@@ -6,15 +6,23 @@ import atexit
 import contextlib
 import json
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 from nodeagent.core.advice import Say
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.json_text import JsonObject
 from nodeagent.laptop import ignore_files
-from nodeagent.laptop.deploy.build.bake_file import bake_file, local_contexts, ssh_keys, with_linked
+from nodeagent.laptop.deploy.build.bake_file import (
+    Output,
+    bake_file,
+    local_contexts,
+    ssh_keys,
+    with_linked,
+)
 from nodeagent.laptop.deploy.build.build_tags import BuildTags
 from nodeagent.laptop.deploy.build.docker_images import is_for, local_image, platform_of
+from nodeagent.laptop.deploy.build.layer_cache import LayerCache, lock_cache
 from nodeagent.laptop.deploy.build.local_image import LocalImage
 from nodeagent.laptop.deploy.read.project import Project
 from nodeagent.laptop.directory.directory import ClusterDirectory, key_globs
@@ -34,7 +42,8 @@ def build_images(
     if not platforms:
         return {}
     needed = with_linked(project, platforms)
-    if not command.has_buildx():
+    buildx = command.find_buildx()
+    if buildx is None:
         raise RefusedError(
             one_line(
                 f"building {', '.join(platforms)} needs Docker with buildx: install it "
@@ -42,17 +51,23 @@ def build_images(
                 "buildx, and set DOCKER_HOST=ssh://USER@HOST to build on another machine"
             )
         )
-    _keep_secrets_out(project, needed, directory, say)
     tags = BuildTags(project.name)
-    atexit.register(tags.clean_up)
+    until_exit = contextlib.ExitStack()
+    atexit.register(until_exit.close)
+    until_exit.callback(tags.clean_up)
+    cache = lock_cache(directory.files, project.name, until_exit) if buildx.can_add_layout else None
+    _keep_secrets_out(project, needed, directory, cache, say)
+    layouts: set[Path | None] = set()
     names: dict[str, dict[str, str]] = {key: {} for key in platforms}
     # One platform at a time, because Docker's classic store has no images for several.
     for platform in sorted({platform for each in platforms.values() for platform in each}):
         keys = [key for key in platforms if platform in platforms[key]]
-        for key, name in _build(project, keys, platform, tags, say).items():
-            names[key][platform] = name
+        say(one_line(f"Building {', '.join(keys)} for {platform}."))
+        for key, output in _build(buildx, project, keys, platform, tags, cache).items():
+            names[key][platform] = output.tags[0]
+            layouts.add(output.layout)
     tags.is_complete = True
-    return _read_built(names)
+    return _read_built(names, cache.keep_only(layouts) if cache else {})
 
 
 def find_local_image(name: str, platforms: Sequence[str]) -> LocalImage | None:
@@ -79,11 +94,15 @@ def find_local_image(name: str, platforms: Sequence[str]) -> LocalImage | None:
                 )
             )
         images.append(image)
-    return local_image(images or [default], [image_id])
+    return local_image(images or [default], [image_id], {})
 
 
 def _keep_secrets_out(
-    project: Project, keys: Sequence[str], directory: ClusterDirectory, say: Say
+    project: Project,
+    keys: Sequence[str],
+    directory: ClusterDirectory,
+    cache: LayerCache | None,
+    say: Say,
 ) -> None:
     files, base = directory.files, project.paths[0].parent
     # `deploy` does this anyway. After the build, it would change the next build's context.
@@ -92,6 +111,8 @@ def _keep_secrets_out(
     sections = [project.builds[key].section for key in keys]
     contexts = [each for section in sections for each in local_contexts(section)]
     private = [*project.secret_files, *(key for section in sections for key in ssh_keys(section))]
+    if cache:  # a CI job may have its cache in the checkout
+        private.append(cache.path.parent)
     try:
         cluster_files = ignore_files.private_in(files, directory.path, key_globs())
         ignore_files.keep_out_of_builds(files, [*cluster_files, *private], base, contexts, say)
@@ -101,26 +122,35 @@ def _keep_secrets_out(
 
 
 def _build(
-    project: Project, keys: Sequence[str], platform: str, tags: BuildTags, say: Say
-) -> dict[str, str]:
-    """Return each service's image in Docker. Services with equal sections share one."""
+    buildx: command.Buildx,
+    project: Project,
+    keys: Sequence[str],
+    platform: str,
+    tags: BuildTags,
+    cache: LayerCache | None,
+) -> dict[str, Output]:
+    """Return where each service's image is. Services with equal sections share one."""
     first: dict[str, str] = {}
     builders = {
         key: first.setdefault(json.dumps(project.builds[key].section, sort_keys=True), key)
         for key in keys
     }
-    names = {key: tags.new(key) for key in first.values()}
-    file = bake_file(project, names, platform)
-    say(one_line(f"Building {', '.join(keys)} for {platform}."))
-    if not command.bake(file.text, file.arguments, file.variables):
+    outputs = {
+        key: Output(tags.new(key), cache.prepare(key, platform) if cache else None)
+        for key in first.values()
+    }
+    file = bake_file(project, outputs, platform)
+    if not buildx.bake(file.text, file.arguments, file.variables):
         raise RefusedError(
             f"the build for {platform} failed, so stack {project.name} was not changed; "
             "Docker's message is above"
         )
-    return {key: names[builder][0] for key, builder in builders.items()}
+    return {key: outputs[builder] for key, builder in builders.items()}
 
 
-def _read_built(names: Mapping[str, Mapping[str, str]]) -> dict[str, LocalImage]:
+def _read_built(
+    names: Mapping[str, Mapping[str, str]], cached: Mapping[str, Path]
+) -> dict[str, LocalImage]:
     """`names` are by service and platform."""
     inspected: dict[str, JsonObject] = {}
     for key, by_platform in names.items():
@@ -134,6 +164,6 @@ def _read_built(names: Mapping[str, Mapping[str, str]]) -> dict[str, LocalImage]
                     )
                 )
     return {
-        key: local_image([inspected[name] for name in own.values()], list(own.values()))
+        key: local_image([inspected[name] for name in own.values()], list(own.values()), cached)
         for key, own in names.items()
     }

@@ -9,12 +9,13 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
 from nodeagent.core.errors import HostError, as_host_error
 from nodeagent.core.json_text import JsonObject, nested_object
+from nodeagent.laptop.deploy.build import layer_cache
 from nodeagent.laptop.deploy.build.local_image import LocalImage, LocalLayer, gzipped
 from nodeagent.machine.docker import archives, command, saved_layers
 from nodeagent.machine.image_store import manifests
@@ -28,11 +29,16 @@ _COMPOSE_LABELS = "com.docker.compose."  # with these, Compose would take the ta
 _GZIP_MAGIC = b"\x1f\x8b"
 
 
-def local_image(images: Sequence[JsonObject], names: Sequence[str]) -> LocalImage:
-    """Return the image that has these inspected platforms, which `docker save NAMES` writes."""
+def local_image(
+    images: Sequence[JsonObject], names: Sequence[str], cached: Mapping[str, Path]
+) -> LocalImage:
+    """Return the image that has these inspected platforms, which `docker save NAMES` writes.
+
+    `cached` has the layers that need no `docker save`.
+    """
     configs = [manifests.encode(_config(image)).decode() for image in images]
     layers = {layer for config in configs for layer in manifests.layers_of(config)}
-    return LocalImage(configs, functools.partial(_open_layers, names, layers))
+    return LocalImage(configs, functools.partial(_open_layers, names, layers, cached))
 
 
 def platform_of(image: JsonObject) -> str:
@@ -67,11 +73,16 @@ def _config(image: JsonObject) -> JsonObject:
 
 @contextlib.contextmanager
 def _open_layers(
-    names: Sequence[str], layers: set[str], wanted: Collection[str]
+    names: Sequence[str], layers: set[str], cached: Mapping[str, Path], wanted: Collection[str]
 ) -> Iterator[Sequence[LocalLayer]]:
     with contextlib.ExitStack() as files:
-        with command.saved_images(names) as archive:
-            found = saved_layers.pick_layers(archive, wanted, layers.difference(wanted), files)
+        found = {}
+        for digest in cached.keys() & wanted:
+            if file := layer_cache.open_intact(cached[digest], files):
+                found[digest] = file
+        if rest := set(wanted) - set(found):
+            with command.saved_images(names) as archive:
+                found |= saved_layers.pick_layers(archive, rest, layers - rest, files)
         if omitted := sorted(set(wanted) - set(found)):
             raise HostError(
                 "read",
