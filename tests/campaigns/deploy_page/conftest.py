@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from tests.lab.clusters import cluster
-from tests.lab.rig import host, images, pages
+from tests.lab.rig import conda, host, images, pages
 from tests.lab.rig.flavours import FLAVOURS
 from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import BRIDGE, Lab, Machine
@@ -30,8 +30,7 @@ TIMEOUT_S = 300
 NUMBERS = {"server1": 11, "worker1": 21, "builder": 31}  # the last part of their addresses
 BUILDER = f"192.0.2.{NUMBERS['builder']}"
 IMAGE = f"{registry.ENDPOINT}/example/shop"
-#: The passwords of the registry's accounts: the reader's, the workflow's job's, and `PULL_TOKEN`.
-TOKENS = {"reader": "readers-token", "octocat": "jobs-token", "example": "pull-token"}
+TOKENS = {"reader": "readers-token"}  # the passwords of the registry's accounts
 _OWN_NAMES = {"ghcr.io": registry.ENDPOINT, "old.example.com": BUILDER}
 #: Each page builds on those before it. manual_and_build/test_production.py follows second-site.md.
 _PAGES = (
@@ -132,6 +131,8 @@ def make_computer(lab: Lab, directory: Path) -> tuple[Laptop, str]:
     (directory / "bin/nodeagent").symlink_to(cluster.release())
     docker = images.debian_rootfs(FLAVOURS["trixie"]) / "usr/bin/docker"
     (directory / "bin/docker").symlink_to(docker)
+    (directory / "docker/cli-plugins").mkdir(parents=True)
+    (directory / "docker/cli-plugins/docker-buildx").symlink_to(conda.buildx())
     (directory / "shop").mkdir()
     environment = {
         "XDG_CACHE_HOME": str(directory / "cache"),

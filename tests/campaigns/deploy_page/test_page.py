@@ -12,10 +12,8 @@ import yaml
 from tests.campaigns.deploy_page.conftest import (
     IMAGE,
     TIMEOUT_S,
-    TOKENS,
     Developer,
     make_computer,
-    write_accounts,
 )
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
@@ -42,7 +40,7 @@ def test_a_compose_file_is_deployed_with_its_fixes_and_its_files_are_copied(
     laptop = reader.laptop
     reader.follow_until("--print-fixes")
     assert laptop.type("nodeagent deploy demo compose.yaml").endswith("exit 78")
-    reader.follow_until("${TAG}")
+    reader.follow_until("build: .")
     laptop.must("mkdir -p data/pages && echo Welcome > data/pages/index")
     laptop.must("tar -C data -cf - . | nodeagent exec demo wiki_web -- tar -C /data -xf -")
     assert reader.in_container("wiki_web", "cat /data/pages/index") == "Welcome"
@@ -50,6 +48,7 @@ def test_a_compose_file_is_deployed_with_its_fixes_and_its_files_are_copied(
 
 
 def test_an_image_is_built_and_deployed_without_the_clusters_keys(reader: Developer) -> None:
+    edit(reader.laptop.home / "stack.yaml", f"    image: {IMAGE}:1.0\n", "")
     reader.commit("1.1")
     reader.follow_until("POSTGRES_USER")
     assert reader.served_version() == "1.1"
@@ -82,9 +81,9 @@ def test_a_migration_runs_and_a_failed_one_stops_the_release(reader: Developer) 
 
     edit(laptop.home / "migrate", "TABLE orders", "TABLE typo")
     (laptop.home / "version").write_text("broken")
-    laptop.must(f"docker build --tag {IMAGE}:broken . && docker push {IMAGE}:broken")
+    said = laptop.type(release)
     edit(laptop.home / "migrate", "TABLE typo", "TABLE orders")
-    said = laptop.type(f"export TAG=broken; {release}")
+    (laptop.home / "version").write_text("1.1")
     assert said.endswith("exit 3")
     assert 'relation "typo" does not exist' in said
     assert reader.served_version() == "1.1"
@@ -129,7 +128,6 @@ def test_the_workflow_deploys_an_image_that_nodes_can_pull_after_the_job(
     lab: Lab,
     reader: Developer,
     machines: dict[str, Machine],
-    registry_directory: Path,
     tmp_path: Path,
 ) -> None:
     """The runner has only a fresh clone, the secrets, and an SSH key for its own Engine."""
@@ -138,28 +136,23 @@ def test_the_workflow_deploys_an_image_that_nodes_can_pull_after_the_job(
     reader.next_step()
     assert reader.left == []
     reader.commit("2.0")
-    commit = reader.laptop.must("git rev-parse HEAD").split()[0]
     runner, key = make_computer(lab, tmp_path)
     machines["builder"].sh(f"echo '{key}' >> /root/.ssh/authorized_keys")
     runner.must(f"git clone --quiet {home} . && test ! -e demo/secrets.json -a ! -e .env")
     context = {
-        "github.sha": commit,
-        "github.token": TOKENS["octocat"],
         "secrets.SSH_KEY": (home.parent / "key").read_text(),
-        "secrets.PULL_TOKEN": TOKENS["example"],
         "secrets.DB_PASSWORD": (home / ".env").read_text().strip().removeprefix("DB_PASSWORD="),
     }
     _checkout, _install, *steps = job["steps"]
     for step in steps:
-        variables = {**runner.environment, "GITHUB_ACTOR": "octocat", "SSH_AGENT_PID": ""}
-        for name, expression in (job["env"] | step["env"]).items():
+        variables = {**runner.environment, "SSH_AGENT_PID": ""}
+        for name, expression in step["env"].items():
             variables[name] = context[re.sub(r"[${} ]", "", expression)]
         # GitHub runs a step with `bash -e`, and ends the processes that a job leaves behind.
         prologue = "set -e\ntrap '[ -z \"$SSH_AGENT_PID\" ] || kill $SSH_AGENT_PID' EXIT\n"
         replace(runner, environment=variables).must(prologue + step["run"])
     assert reader.served_version() == "2.0"
 
-    write_accounts(registry_directory, "example")  # the job's token expires
     server = machines["server1"]
     tasks = "docker service ps -f desired-state=running --format '{{.Node}} {{.CurrentState}}'"
     [other] = {"server1", "worker1"} - {server.sh(f"{tasks} shop_web").split()[0]}
