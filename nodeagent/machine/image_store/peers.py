@@ -6,6 +6,7 @@ import contextlib
 import http.client
 import json
 import random
+import socket
 import ssl
 import threading
 import time
@@ -16,7 +17,7 @@ from nodeagent.core import paths, port_numbers
 from nodeagent.machine.image_store.store import CHUNK_BYTES, ClusterImages, verified
 
 CONNECT_TIMEOUT_S = 3.0
-READ_TIMEOUT_S = 30.0
+READ_TIMEOUT_S = 30.0  # also for the handshake, for which a busy server first starts a process
 LOOKUP_TIMEOUT_S = 2.0  # without a leader, Consul may wait for one before it checks a token
 ADDRESSES_VALID_S = 30.0
 AVOID_S = 300.0  # for this long after a failure, a server is asked last
@@ -106,12 +107,11 @@ def open_blob(digest: str, server: str) -> Iterator[Blob]:
     """Yield a server's blob. Raises OSError; FileNotFoundError if the server does not have it."""
     context = _context(ssl.Purpose.SERVER_AUTH)
     context.check_hostname = False  # the digest proves the content, and the CA that it is a node
-    connection = http.client.HTTPSConnection(
-        server, port_numbers.FILES_PORT, timeout=CONNECT_TIMEOUT_S, context=context
-    )
+    connection = http.client.HTTPSConnection(server, port_numbers.FILES_PORT, context=context)
+    with socket.create_connection((server, connection.port), CONNECT_TIMEOUT_S) as plain:
+        plain.settimeout(READ_TIMEOUT_S)
+        connection.sock = context.wrap_socket(plain)
     try:
-        connection.connect()
-        connection.sock.settimeout(READ_TIMEOUT_S)
         connection.request("GET", f"/v2/store/blobs/{digest}")
         response = connection.getresponse()
         with response:
