@@ -42,6 +42,7 @@ GROUPS = {
     "change a cluster": {
         "deploy": Command("deploy", "deploy a Compose file, and wait until its services are up"),
         "rollback": Command("rollback", "return a stack to its previous release"),
+        "restart": Command("restart", "restart a stack or services, and wait until they are up"),
         "undeploy": Command("undeploy", "remove a stack, and on request its volumes"),
         "push": Command("push", "apply the settings in the cluster directory to all nodes"),
         "add": Command("add", "add a machine to a cluster, over SSH"),
@@ -161,7 +162,10 @@ GROUPS = {
 #: What `nodeagent --help` lists, by task: the commands for managing a cluster remotely.
 EVERYDAY_COMMANDS = {
     "create a cluster": ("bootstrap", "adopt"),
-    "run applications": ("deploy", "ps", "logs", "exec", "tunnel", "rollback", "undeploy"),
+    "run applications": (
+        *("deploy", "ps", "logs", "exec", "tunnel"),
+        *("restart", "rollback", "undeploy"),
+    ),
     "find a fault": ("status", "diagnose"),
 }
 #: It lists these without their summaries, to fit on one screen.

@@ -294,7 +294,7 @@ def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
     given = _open_given_backup(arguments, request, local.host) if arguments.file else None
     operation = restore.RestoreOperation(
         local.spec, local.host, local.tools, request, say, question_for(arguments), given
-    )
+    ).with_full_name()
     if arguments.download and arguments.called:
         return operation.download(sys.stdout.buffer)
     if arguments.download:

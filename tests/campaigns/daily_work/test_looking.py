@@ -253,6 +253,28 @@ def test_a_second_release(shop, follower, tunnel):
     assert follower.read("err") == tunnel.read("err") == ""
 
 
+@pytest.mark.usefixtures("tunnel")
+def test_a_restart(shop, follower):
+    laptop = shop.laptop
+
+    def tasks(name):
+        return {each["id"] for each in listed(shop, name)["tasks"] if each["state"] == "running"}
+
+    def releases():
+        return shop["server1"].sh("docker config ls --quiet")
+
+    old, stored = tasks("web") | tasks("db"), releases()
+    assert "shop_migrate is left out" in laptop.must("nodeagent restart shop --timeout 5m")
+    assert {service(shop, name)["state"] for name in ("web", "db")} == {"up"}
+    new = tasks("web") | tasks("db")
+    assert (len(new), new & old) == (3, set())
+    assert laptop.must(f"{PSQL} 'SELECT count(*) FROM orders'") == "100000\nexit 0"
+    laptop.must("RELEASE=1.1 nodeagent deploy demo stack.yaml")
+    assert (tasks("web") | tasks("db"), releases()) == (new, stored)
+    assert laptop.must("nodeagent exec -u 7 -w /tmp web.1 sh -c 'id -u; pwd'") == "7\n/tmp\nexit 0"
+    assert_complete(follower, shop)
+
+
 def test_a_crash(shop, follower, tunnel):
     shop.laptop.must("nodeagent exec demo web.1 -- sh -c 'hostname; kill -USR1 1' >crashed")
     hostname = (shop.laptop.home / "crashed").read_text().strip()

@@ -101,7 +101,7 @@ def test_verbose_works_before_and_after_the_command(words: str, is_verbose: bool
         ("push demo --dry-run", "--plan"),
         ("push demo --overwite", "--overwrite"),
         ("frobnicate", None),
-        ("restart", None),
+        ("restrat", "restart"),
         ("unseal", None),
         ("dedrain", None),
         ("decompose", None),
@@ -173,6 +173,7 @@ def test_a_flag_takes_the_same_kind_of_value_in_every_command(parsers: dict[str,
         for flag, action in parser._option_string_actions.items():
             kinds[flag][command] = "switch" if action.nargs == 0 else action.metavar or "value"
     assert len(kinds["--timeout"]) > 1
+    del kinds["-f"]  # as in Compose, it is a file for deploy, and --follow for logs
     mixed = {
         flag: by_command for flag, by_command in kinds.items() if len(set(by_command.values())) > 1
     }

@@ -145,6 +145,22 @@ def with_releases(monkeypatch):
     return laptop
 
 
+def with_a_running_service(monkeypatch):
+    """Its task gets another id with each restart."""
+    laptop = with_a_stack(monkeypatch)
+    template = {"ContainerSpec": {"Image": "db@sha256:1"}}
+    laptop.model.services[:] = [Service("site_db", "daisy", stack="site", template=template)]
+
+    def listing(*arguments, read=laptop.model.swarm_listing):
+        listed = read(*arguments)
+        for task in listed.get("tasks", ()):
+            task["ID"] = f"task{task['Spec'].get('ForceUpdate')}"
+        return listed
+
+    monkeypatch.setattr(laptop.model, "swarm_listing", listing)
+    return laptop
+
+
 def without_a_quorum(monkeypatch):
     site, clock = test_recover.two_of_three(), FakeClock()
     clock.on_wait = site.pass_time
@@ -192,6 +208,12 @@ SCENARIOS = {
         "site",
         lambda laptop: laptop.model.services == [Service("site_db", "daisy", stack="site")],
         with_releases,
+        needs_logins=False,
+    ),
+    "restart": Scenario(
+        "db",
+        lambda laptop: "ForceUpdate" in laptop.model.services[0].template,
+        with_a_running_service,
         needs_logins=False,
     ),
     "undeploy": Scenario(
@@ -333,6 +355,14 @@ def test_a_script_deletes_or_replaces_data_only_with_the_printed_yes(verb, monke
     assert said.endswith(f"run: {terminal.command}\n")
     exit_code, said = terminal.type(terminal.command)
     assert (exit_code, terminal.scenario.is_done(laptop)) == (0, True), said
+
+
+def test_undeploy_says_that_v_keeps_the_volumes(monkeypatch):
+    terminal = Terminal("undeploy", monkeypatch)
+    monkeypatch.setenv("NODEAGENT_CLUSTER", "demo")
+    _, said = terminal.type("nodeagent undeploy site -v")
+    assert "run: nodeagent undeploy demo site --volumes\n" in said
+    assert said.endswith("run: nodeagent undeploy demo site -v --yes\n")
 
 
 @pytest.mark.parametrize("output", ["", "--json"])

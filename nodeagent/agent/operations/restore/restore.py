@@ -66,6 +66,7 @@ from nodeagent.shared.backups.storage import Storage, StoredBackups, repositorie
 from nodeagent.shared.disruption import data_objection
 from nodeagent.shared.records.volume_records import Credentials, VolumeRestore, WantedVolume
 from nodeagent.shared.reports import backup_list, restore_list
+from nodeagent.shared.service_names import find_service
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.locks import DataLock
 from nodeagent.spec.spec import NodeSpec
@@ -98,6 +99,9 @@ def read_all(spec: NodeSpec, host: Host, request: RestoreRequest) -> StoredBacku
         or request.name in each.services
         or (request.kind in ("", "stack") and each.volume.startswith(f"{request.name}_"))
     ]
+    if not volumes and request.kind in ("", "service"):  # the name may lack its stack's prefix
+        suffix = f"_{request.name}"
+        volumes = [e for e in stored.volumes if any(name.endswith(suffix) for name in e.services)]
     return replace(stored, volumes=volumes)
 
 
@@ -147,6 +151,24 @@ class RestoreOperation:
         default=None, repr=False
     )  # the only source of objects
     _new_backups: originals.NewBackups | None = None
+
+    def with_full_name(self) -> RestoreOperation:
+        """Return the request with the stack's prefix, if a service's name lacks it.
+
+        A service or a stack with the very name comes first, even if it is only in a backup.
+        """
+        request = self.request
+        if request.kind not in ("", "service") or not self.spec.is_server:
+            return self
+        known = {each.name: each for each in self.host.engine.swarm_services()}
+        if self._services_named(list(known.values()), request.name):
+            return self
+        for backup in self._backups():
+            if self._services_named(list(backup.services.values()), request.name):
+                return self
+            known = {**backup.services, **known}
+        service = find_service(request.name, list(known.values()))
+        return replace(self, request=replace(request, name=service.name)) if service else self
 
     def run(self) -> None:
         if not self.spec.is_server:
