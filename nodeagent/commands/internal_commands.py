@@ -251,11 +251,13 @@ def run_unpause_containers(arguments: argparse.Namespace) -> int:
 
 
 def run_send_to_restic(arguments: argparse.Namespace) -> int:
+    from nodeagent.agent.features.cluster_backups import image_backups
     from nodeagent.agent.features.volumes.backup import repositories
     from nodeagent.commands.backup import local_backup_job
 
-    local = local_backup_job()
-    repositories.send_cluster_backup(local.spec, local.host, Path(os.path.abspath(arguments.file)))
+    local, file = local_backup_job(), Path(os.path.abspath(arguments.file))
+    repositories.send_cluster_backup(local.spec, local.host, file)
+    image_backups.send(local.spec, local.host, file)
     return Exit.OK
 
 

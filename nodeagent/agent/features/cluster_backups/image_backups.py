@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import IO
 
 from nodeagent.agent.features.cluster_backups import schedule
+from nodeagent.agent.features.images.records import other_servers
 from nodeagent.agent.features.volumes.backup import repositories
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.core import paths
@@ -33,6 +34,7 @@ BACKUP_LEASE = "backup"
 RESTORE_LEASE = "restore"  # it is left to expire, since the services may not exist yet
 NO_STORAGE = "there is no backup storage"
 NOT_STORED = "the backup storage has no copy"
+ABSENT = frozenset({NO_STORAGE, NOT_STORED})  # the reasons that another attempt does not change
 
 
 def images_of_services(services: Iterable[SwarmService]) -> list[str]:
@@ -156,10 +158,8 @@ def _with_deadline(restic: Restic, clock: Clock, timeout_s: float) -> Restic:
 
 def _copy_from_servers(host: Host, store: ClusterImages, lease: str, image: str) -> bool:
     """Copy what the store lacks of an image from the other servers; return whether it has all."""
-    own_name = host.network.hostname()
-    others = [each for each in host.consul.members() if each.alive and each.name != own_name]
     try:
-        peers.copy_image(store, lease, image, [each.address for each in others if each.server])
+        peers.copy_image(store, lease, image, other_servers(host))
     except OSError:
         return False
     return True

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
+from nodeagent.agent.features.cluster_backups import image_backups
 from nodeagent.agent.features.images import records, retention
 from nodeagent.agent.features.images.records import JobReport, LostImage
 from nodeagent.core import json_records, paths
@@ -29,6 +31,12 @@ SCRUB_INTERVAL_S = DAY_S
 @frozen_dataclass
 class _Scrub:
     at: float  # in s since 1970
+
+
+class _Failure(NamedTuple):
+    image: str
+    cause: str
+    may_be_stored: bool  # the backup storage has failed, and so may have the image
 
 
 @frozen_dataclass
@@ -63,18 +71,18 @@ class StoreJob:
                 stacks.setdefault(digest, set()).add(service.stack or service.name)
         earlier = set().union(*needed_digests(engine).values()).difference(stacks)
         servers = records.other_servers(self.host)
-        causes = self._fetch([*sorted(stacks), *sorted(earlier)], servers)
+        failures = [*self._fetch(sorted(stacks), servers), *self._fetch(sorted(earlier), servers)]
         errors, lost = [], []
-        for image, cause in causes.items():
-            if blob := self._lost_blob(image, servers):
+        for image, cause, may_be_stored in failures:
+            if not may_be_stored and (blob := self._lost_blob(image, servers)):
                 lost += [LostImage(stack, image, blob) for stack in sorted(stacks.get(image, ()))]
             else:
                 log.warning("%s", cause)
                 errors.append(cause)
         return JobReport(not (errors or lost), errors[0] if errors else "", tuple(lost))
 
-    def _fetch(self, images: Sequence[str], servers: Sequence[str]) -> Mapping[str, str]:
-        """Complete these images, and return the cause for each that is still incomplete."""
+    def _fetch(self, images: Sequence[str], servers: Sequence[str]) -> list[_Failure]:
+        """Complete these images from the other servers, or else from the backup storage."""
         causes = {}
         try:
             for image in images:
@@ -83,9 +91,15 @@ class StoreJob:
                         peers.copy_image(self.store, LEASE, image, servers)
                 except OSError as error:
                     causes[image] = str(error)
+            missing = image_backups.fetch(self.spec, self.host, list(causes), lease=LEASE)
         finally:
             self.store.end_lease(LEASE)
-        return causes
+        failures = []
+        for image, reason in missing.items():
+            may_be_stored = reason not in image_backups.ABSENT
+            cause = reason if may_be_stored else causes[image]
+            failures.append(_Failure(image, cause, may_be_stored))
+        return failures
 
     def _lost_blob(self, image: str, servers: Sequence[str]) -> str:
         """Return the first missing blob of an image, if each of the servers says it lacks it."""

@@ -32,7 +32,7 @@ class MissingImages:
     def error(self, directory: str) -> RefusedError:
         lack = f"the cluster lacks the images or directories of {', '.join(sorted(self.names))}"
         lines: list[Line] = [one_line(f"{lack}: {'; '.join(self.causes)}.")]
-        if set(self.causes) - {image_backups.NO_STORAGE, image_backups.NOT_STORED}:
+        if set(self.causes) - image_backups.ABSENT:
             lines.append("The servers keep trying to fetch them.")
         stacks = sorted({each.stack for each in self.services} - {""})
         if stacks and self.is_rehearsal:  # a deployment could end its isolation

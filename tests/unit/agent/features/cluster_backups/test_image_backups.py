@@ -10,6 +10,7 @@ import pytest
 
 from nodeagent.agent.features.cluster_backups import cluster_restore, image_backups, schedule
 from nodeagent.agent.features.volumes.backup import repositories
+from nodeagent.commands import backup, internal_commands
 from nodeagent.core import paths
 from nodeagent.core.errors import CommandFailed, HostError, Secret
 from nodeagent.machine.image_store import manifests, peers, references
@@ -47,6 +48,8 @@ class Server:
         self.restic.snapshots.return_value = [], []
         vars(machine.engine).update(swarm_services=lambda: [service_with(self.images["running"])])
         monkeypatch.setattr(repositories, "open_storage", lambda *_: self.opened)
+        monkeypatch.setattr(repositories, "send_cluster_backup", Mock())
+        monkeypatch.setattr(backup, "local_backup_job", lambda: self)
         monkeypatch.setattr(peers, "open_blob", self._open_blob)
 
     @contextlib.contextmanager
@@ -62,7 +65,7 @@ class Server:
         return BackupResult({"snapshot_id": "1", "total_bytes_processed": len(content)}), True
 
     def send(self, name: str = "demo.backup") -> None:
-        image_backups.send(self.spec, self.host, paths.BACKUPS / name)
+        internal_commands.run_send_to_restic(Mock(file=paths.BACKUPS / name))
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 
+from nodeagent.agent.features.cluster_backups import image_backups
 from nodeagent.agent.features.images import records, retention, store_job
 from nodeagent.agent.features.images.records import JobReport, LostImage
 from nodeagent.core import json_records, paths
@@ -130,6 +131,29 @@ def test_an_image_is_lost_only_if_every_running_server_says_so(server):
     report = server.run()
     assert (report.is_complete, report.lost) == (False, ())
     assert "refused" in report.error
+
+
+@pytest.mark.parametrize(
+    ("causes", "report"),
+    [
+        ({}, JobReport()),
+        ({B: image_backups.NOT_STORED}, JobReport(False, lost=(LostImage("shop", B, B),))),
+        ({B: "403 Forbidden"}, JobReport(False, "403 Forbidden")),
+    ],
+)
+def test_what_no_server_has_comes_from_the_storage_the_running_image_first(
+    server, monkeypatch, causes, report
+):
+    asked = []
+
+    def fetch(_spec, _host, images, **_options):
+        asked.extend(images)
+        return {image: causes[image] for image in images if image in causes}
+
+    monkeypatch.setattr(image_backups, "fetch", fetch)
+    run_only(server.world, spec(B))
+    server.store_releases(spec(A), spec(put_image(server.other, b"layer")))
+    assert (server.run(), asked) == (report, [B, A])
 
 
 def _fail(*_arguments):
