@@ -7,6 +7,7 @@ import socket
 
 import pytest
 
+from nodeagent.core import json_records
 from nodeagent.laptop.deploy import on_node
 
 
@@ -16,6 +17,13 @@ def test_the_ssh_ports_are_read_from_each_version_of_openssh(monkeypatch, key):
     monkeypatch.setattr(on_node, "read_text", lambda _path: "")
     monkeypatch.setattr(on_node, "ask_engine", lambda path: {"ID": "a"} if path == "/swarm" else [])
     assert on_node.engine_facts([]).ssh_ports == (22, 2222)
+
+
+def test_only_names_and_labels_of_the_stacks_are_sent_to_the_laptop(monkeypatch):
+    spec = {"Name": "a", "Labels": {"b": "c"}, "Data": "hush", "TaskTemplate": {"Env": "hush"}}
+    monkeypatch.setattr(on_node, "ask_engine", lambda _path: [{"Spec": spec}])
+    sent = json_records.load(on_node.StackLabels, json_records.dump(on_node.stack_labels()))
+    assert sent == on_node.StackLabels(({"b": "c"},), ({"Name": "a", "Labels": {"b": "c"}},))
 
 
 def test_the_lines_of_a_log_that_arrive_are_kept_if_the_rest_never_does(monkeypatch):
