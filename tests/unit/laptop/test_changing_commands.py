@@ -357,6 +357,16 @@ def test_a_script_deletes_or_replaces_data_only_with_the_printed_yes(verb, monke
     assert (exit_code, terminal.scenario.is_done(laptop)) == (0, True), said
 
 
+def test_deploy_asks_a_server_for_the_files_of_the_last_release(monkeypatch):
+    terminal = Terminal("deploy", monkeypatch)
+    origin = '{"inputs": {"files": ["stack.yaml"]}}'
+    labels = {"com.docker.stack.namespace": "site", "nodeagent.release": "4"}
+    releases = (labels | {"nodeagent.release-origin": origin},)
+    terminal.laptop.shell.stack_labels = lambda _server: on_node.StackLabels(releases, ())
+    exit_code, said = terminal.type("nodeagent deploy demo --name site --plan")
+    assert (exit_code, "release 4 of stack site: stack.yaml\n" in said) == (0, True), said
+
+
 def test_undeploy_says_that_v_keeps_the_volumes(monkeypatch):
     terminal = Terminal("undeploy", monkeypatch)
     monkeypatch.setenv("NODEAGENT_CLUSTER", "demo")

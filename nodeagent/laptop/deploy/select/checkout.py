@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 from pathlib import Path
@@ -34,8 +35,10 @@ class Checkout:
         first = project.paths[0]
         if repository := _repository_of(_real(first.parent)):
             return cls(repository)
-        here = cls.here()
-        return here if here.contains(first) else cls(_real(first.parent))
+        with contextlib.suppress(FileNotFoundError):  # the working directory was deleted
+            if (here := cls.here()).contains(first):
+                return here
+        return cls(_real(first.parent))
 
     @property
     def id(self) -> str:

@@ -85,7 +85,7 @@ def site(tmp_path, monkeypatch, capfd):
         monkeypatch.setenv(name, str(value))
     monkeypatch.setenv("USER", "olga")
     monkeypatch.chdir(tmp_path / "shop")
-    directory = ClusterDirectory(Path("demo"), LocalFiles())
+    directory = ClusterDirectory(tmp_path / "demo", LocalFiles())
     cluster = RemoteCluster(directory, (), None, site.clock, say, say_on_stderr)
     for command in ("deploy", "rollback"):
         patch(f"nodeagent.commands.{command}.open_cluster", lambda *_, **__: cluster)
@@ -138,6 +138,13 @@ def test_named_files_need_no_other_request(site, words):
 def test_the_first_deployment_finds_the_file_with_one_request(site, words):
     assert site.ok(words).startswith("Using compose.yaml.\n")
     assert (set(site.images), site.extra_requests) == ({"shop_web", "shop_db"}, 1)
+
+
+def test_absolute_paths_need_no_working_directory(site, tmp_path):
+    os.mkdir("gone")
+    os.chdir("gone")
+    os.rmdir("../gone")
+    site.ok(str(tmp_path / "shop/compose.yaml"))
 
 
 def test_mistakes_in_the_arguments(site):
