@@ -26,6 +26,7 @@ from nodeagent.machine.image_store.store import CHUNK_BYTES, ClusterImages, is_e
 from nodeagent.machine.linux import system_calls
 
 THIS_NODE = "this node"  # in place of a server's address: its own store
+MAX_DEPTH = 256  # Python 3.10 removes a tree by recursion, and could never remove a deeper one
 DIRECTORY_MODE = 0o755  # unless a layer has an entry for the directory
 
 
@@ -153,6 +154,8 @@ def _path_of(member: tarfile.TarInfo, root: Path) -> Path:
     names = [name for name in member.name.split("/") if name not in ("", ".")]
     if member.name.startswith("/") or ".." in names or not (names or member.isdir()):
         raise ValueError(f"{member.name!r} is outside the directory")
+    if len(names) > MAX_DEPTH:
+        raise ValueError(f"a path has more than {MAX_DEPTH} levels")
     parent = root
     for name in names[:-1]:
         parent /= name

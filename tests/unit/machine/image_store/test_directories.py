@@ -109,6 +109,7 @@ def test_containers_can_read_it_and_users_of_the_node_cannot(store):
         pytest.param(lambda out: archive(link("a", out / "kept", tarfile.LNKTYPE)), id="hard link"),
         pytest.param(lambda _: archive(entry("a", type=tarfile.CHRTYPE)), id="device"),
         pytest.param(lambda _: archive(entry("a", b"x" * 5000))[:2048], id="cut off"),
+        pytest.param(lambda _: archive(entry("a/" * 1100 + "x")), id="too deep to remove"),
         pytest.param(lambda _: b"no archive" * 100, id="no archive"),
     ],
 )
