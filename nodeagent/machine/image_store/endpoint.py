@@ -101,7 +101,7 @@ class Endpoint:
 
     def _accept_local_clients(self, listener: socket.socket) -> None:
         """Other clients are refused immediately, so they cannot occupy any threads."""
-        accepted = []
+        accepted: list[tuple[socket.socket, tuple[str, int]]] = []
         with contextlib.suppress(OSError):  # no more are waiting
             while len(accepted) < MAX_ACCEPTED:
                 accepted.append(listener.accept())
