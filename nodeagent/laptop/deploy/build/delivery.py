@@ -107,6 +107,8 @@ class Delivery:
 
         found = {}
         if builders := _builders(stack, chosen):
+            if self._upload.obstacle:  # before the user has waited for a build
+                raise self._upload.obstacle
             users: dict[str, list[ServiceSpec]] = {}
             for name, each in builders.items():
                 users.setdefault(each.key, []).append(stack.by_name[name])
@@ -117,7 +119,8 @@ class Delivery:
         find = functools.cache(builder.find_local_image)
         for wanted in stack.services:
             is_local = chosen[wanted.name] == "local" and wanted.name not in found
-            if is_local and (image := find(images.name_of(wanted), platforms(wanted))):
+            image = find(images.name_of(wanted), platforms(wanted)) if is_local else None
+            if image and not self._upload.obstacle:  # otherwise the nodes may have their own copy
                 found[wanted.name] = image
         return found
 

@@ -11,9 +11,9 @@ import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TypeVar
 
-from nodeagent.core.advice import Fix
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.progress import Progress
@@ -47,12 +47,36 @@ class Upload:
     lease: str = field(default_factory=lambda: secrets.token_hex(8))
     _leased: set[Target] = field(default_factory=set)
 
+    @cached_property
+    def obstacle(self) -> RefusedError | None:
+        """Why this cluster cannot keep images at all."""
+        if self.cluster.directory.has_security_off():
+            return RefusedError(
+                "a cluster with `security: off` cannot keep the images and directories of a "
+                "project, because its nodes have no certificates to identify each other: push "
+                "an image with these files to a registry, and name it in the service's `image`"
+            )
+        # Only a cluster's first upload asks the nodes, since that needs a login to each.
+        if any(references.stored_digests(each.spec) for each in self.swarm.services):
+            return None
+        answers = self.cluster.on_each(
+            lambda it: self._node(it).call(upload_on_node.can_pull), self._ready_machines()
+        )
+        old = [machine.name for machine, answer in answers.items() if answer is False]
+        if not old:
+            return None
+        return RefusedError(
+            f"nodeagent on {', '.join(old)} is too old to keep the images and directories of a "
+            "project. Upgrade it, and deploy again:",
+            shell_command("nodeagent", "push", self.cluster.directory.path, "--upgrade"),
+        )
+
     def send(self, images: Mapping[str, LocalImage]) -> dict[str, str]:
         """Return each image's digest, by the same key, when all servers that answer have it."""
         if not images:
             return {}
-        self._refuse_without_security()
-        self._refuse_old_nodes()
+        if self.obstacle:
+            raise self.obstacle
         configs = [image.configs for image in images.values()]
         found = self._on_servers(lambda it: it.call(upload_on_node.reserve, self.lease, configs))
         source = min(found, key=lambda server: len(found[server].missing))
@@ -104,31 +128,6 @@ class Upload:
         self.cluster.on_each(
             lambda it: self._node(it).call(upload_on_node.end_lease, self.lease), leased
         )
-
-    def _refuse_without_security(self) -> None:
-        if self.cluster.directory.has_security_off():
-            raise RefusedError(
-                "a cluster with `security: off` cannot keep the images and directories of a "
-                "project, because its nodes have no certificates to identify each other: push "
-                "an image with these files to a registry, and name it in the service's `image`"
-            )
-
-    def _refuse_old_nodes(self) -> None:
-        """Only a cluster's first upload asks, since that needs a login to every node."""
-        if any(references.stored_digests(each.spec) for each in self.swarm.services):
-            return
-        answers = self.cluster.on_each(
-            lambda it: self._node(it).call(upload_on_node.can_pull), self._ready_machines()
-        )
-        if old := [machine.name for machine, answer in answers.items() if answer is False]:
-            push = shell_command("nodeagent", "push", self.cluster.directory.path, "--upgrade")
-            raise RefusedError(
-                [
-                    f"nodeagent on {', '.join(old)} is too old to keep the images and directories "
-                    "of a project. Upgrade it, and deploy again:",
-                    Fix(push),
-                ]
-            )
 
     def _send_layers(
         self, images: Collection[LocalImage], source: Target, found: Mapping[Target, Inventory]

@@ -149,7 +149,7 @@ def test_no_build_keeps_the_running_image_and_is_refused_without_one(laptop):
         laptop.deploy(BUILT, may_build=False)
     laptop.deploy(BUILT)
     assert (laptop.deploy(BUILT, may_build=False), laptop.built) == ([], {})
-    laptop.stores.of["alder"].collect([])
+    laptop.stores.of["alder"].collect(set)
     with pytest.raises(RefusedError, match="no longer has"):
         laptop.deploy(BUILT, may_build=False)
     assert laptop.deploy(BUILT) == []
@@ -169,3 +169,12 @@ def test_an_image_that_was_rebuilt_on_a_node_restarts_its_service(laptop):
     laptop.swarm.retagged = {(laptop.swarm.nodes_of("shop_web")[0], "shop_web")}
     assert laptop.swarm.deploy(PLAIN) == [["shop_web"]]
     assert laptop.swarm.runs == ["shop_web"] * 2
+
+
+def test_nodes_without_a_store_run_their_own_copy_and_nothing_is_built_for_them(laptop):
+    laptop.stores.old, laptop.tags = {"birch"}, {"app:1"}
+    laptop.deploy(PLAIN)
+    assert laptop.image() == "app:1"
+    with pytest.raises(RefusedError, match="birch"):
+        laptop.deploy(BUILT)
+    assert laptop.built == {}

@@ -105,10 +105,10 @@ def test_a_collection_spares_an_upload_until_it_is_finished(stores):
     running = upload(stores)
     digest = running.send({"a": local_image(BASE, CODE)})["a"]
     for name in SERVERS:
-        stores.of[name].collect([])
+        stores.of[name].collect(set)
     assert holders(stores, digest) == SERVERS
     running.finish()
-    stores.of["s2"].collect([])
+    stores.of["s2"].collect(set)
     assert stores.of["s2"].digests() == set()
     lost = manifests.digest_of(b"never sent")
     assert upload(stores).keep([digest, lost]) == {lost}
