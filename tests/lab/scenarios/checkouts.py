@@ -55,7 +55,9 @@ secrets: {pw: {environment: POSTGRES_PASSWORD}}
 volumes: {pgdata: {}, caddy: {}}
 """  # noqa: E501 (the author's line)
 _DNSRR = "deploy: {endpoint_mode: dnsrr}"
-_WITHOUT_IPVS = {
+_FOR_THE_LAB = {
+    # On a busy box initdb outlasts three checks, after which the Swarm would kill it.
+    "interval: 5s}": "interval: 5s, start_period: 10m}",
     "unless-stopped}": f"unless-stopped, {_DNSRR}}}",
     '["5432:5432"]': f"[{{published: 5432, target: 5432, mode: host}}]\n    {_DNSRR}",
     '["80:80"]': f"[{{published: 80, target: 80, mode: host}}]\n    {_DNSRR}",
@@ -101,7 +103,7 @@ def shop_code(answer: str) -> Files:
 def shop() -> Files:
     """A web server, a worker and a migration from one Dockerfile, with PostgreSQL and Caddy."""
     compose = SHOP_COMPOSE
-    for old, new in _WITHOUT_IPVS.items():
+    for old, new in _FOR_THE_LAB.items():
         compose = compose.replace(old, new)
     return {
         "compose.yaml": compose,
