@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from nodeagent.core.errors import SpecError
+from nodeagent.core.errors import Problem, SpecError
 from nodeagent.laptop.deploy.read.project import Project
 
 _NOT_PASSED = (
@@ -53,7 +53,7 @@ def with_linked(project: Project, keys: Iterable[str]) -> list[str]:
     Raises SpecError if one of their `build` sections is wrong.
     """
     found = list(keys)
-    problems = []
+    problems: list[Problem] = []
     for key in found:  # it grows
         problems += project.builds[key].problems
         for context in project.builds[key].section.get("additional_contexts", {}).values():

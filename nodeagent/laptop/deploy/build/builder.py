@@ -22,11 +22,11 @@ from nodeagent.laptop.deploy.build.bake_file import (
 )
 from nodeagent.laptop.deploy.build.build_tags import BuildTags
 from nodeagent.laptop.deploy.build.docker_images import is_for, local_image, platform_of
-from nodeagent.laptop.deploy.build.layer_cache import LayerCache, lock_cache
 from nodeagent.laptop.deploy.build.local_image import LocalImage
 from nodeagent.laptop.deploy.read.project import Project
 from nodeagent.laptop.directory.directory import ClusterDirectory, key_globs
 from nodeagent.machine.docker import command
+from nodeagent.machine.docker.layer_cache import LayerCache, lock_cache
 
 LOOKUP_TIMEOUT_S = 10  # a deployment that needs no Docker waits this long for one that hangs
 

@@ -15,9 +15,8 @@ from typing import IO
 
 from nodeagent.core.errors import HostError, as_host_error
 from nodeagent.core.json_text import JsonObject, nested_object
-from nodeagent.laptop.deploy.build import layer_cache
 from nodeagent.laptop.deploy.build.local_image import LocalImage, LocalLayer, gzipped
-from nodeagent.machine.docker import archives, command, saved_layers
+from nodeagent.machine.docker import archives, command, layer_cache, saved_layers
 from nodeagent.machine.image_store import manifests
 
 #: All that a container inherits from its image. Older Engines add a container's own fields.

@@ -19,11 +19,12 @@ from docker.utils.build import exclude_paths
 
 from nodeagent.core.errors import HostError, RefusedError, SpecError
 from nodeagent.laptop import ignore_files
-from nodeagent.laptop.deploy.build import builder, layer_cache
+from nodeagent.laptop.deploy.build import builder
 from nodeagent.laptop.deploy.build.build_tags import BuildTags
 from nodeagent.laptop.deploy.read.files import read_project
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.ignore_patterns import Wildcard
+from nodeagent.machine.docker import layer_cache
 from nodeagent.machine.image_store import manifests
 from nodeagent.machine.image_store.manifests import digest_of
 from nodeagent.machine.linux.files import LocalFiles
