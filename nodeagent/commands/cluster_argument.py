@@ -172,6 +172,15 @@ def is_cluster_directory(path: Path) -> bool:
     return any(os.path.exists(path / name) for name in CLUSTER_FILES)
 
 
+def names_cluster(word: str) -> bool:
+    """Whether a first argument is meant as a cluster directory, and not as a stack or a service.
+
+    No name is empty, as an unset variable is, or begins like a path. A directory with only a
+    secrets.json or a cluster.yaml may be a service's source, and no command could log in with it.
+    """
+    return word[:1] in ("", ".", "/") or os.path.exists(os.path.join(word, paths.MACHINES_NAME))
+
+
 def is_node() -> bool:
     """Whether nodeagent is installed on this machine, as opposed to the user's computer."""
     return os.path.isdir(paths.SPEC.parent)

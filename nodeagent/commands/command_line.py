@@ -14,6 +14,7 @@ from nodeagent.commands.cluster_argument import (
     clusters_here,
     find_cluster,
     is_node,
+    names_cluster,
 )
 from nodeagent.commands.command_table import CHANGING_COMMANDS, COMMANDS
 from nodeagent.commands.parser import Parser
@@ -30,7 +31,7 @@ def complete_command_line(main_parser: Parser, argv: Sequence[str]) -> list[str]
     name, words = argv[start - 1], list(argv[start:])
     parser = main_parser.command_parsers.get(name)
     if parser is None or (name == "run" and parser.scan(words)[0]):  # the agent takes no operands
-        from nodeagent.commands.suggestions import refuse_compose_command
+        from nodeagent.commands.compose_commands import refuse_compose_command
 
         refuse_compose_command(name, words)
     if parser is None or parser.finds_cluster is None:
@@ -43,15 +44,6 @@ def complete_command_line(main_parser: Parser, argv: Sequence[str]) -> list[str]
 
         say_on_stderr(f"Using the cluster {cluster[0]}.")
     return [*argv[:start], *cluster, *words]
-
-
-def names_cluster(word: str) -> bool:
-    """Whether a first argument is meant as a cluster directory, and not as a stack or a service.
-
-    No name is empty, as an unset variable is, or begins like a path. A directory with only a
-    secrets.json or a cluster.yaml may be a service's source, and no command could log in with it.
-    """
-    return word[:1] in ("", ".", "/") or os.path.exists(os.path.join(word, paths.MACHINES_NAME))
 
 
 def _with_separator(parser: Parser, words: list[str]) -> list[str]:

@@ -46,6 +46,7 @@ def add_to(commands: Any) -> None:
         example="nodeagent status demo --wait --timeout 120",
     )
     add_found_cluster_argument(parser, "omit it on a node")
+    parser.allows_options_between_positionals = False  # it has only one, and has to start quickly
     add_node_option(parser, "show only this node's status (default: all nodes)")
     parser.add_argument(
         "--cluster", action="store_true", help="on a node: show all nodes, as recorded in Consul"

@@ -7,12 +7,8 @@ that looks similar but does something else, such as `drain` for `undrain`.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from difflib import SequenceMatcher
-
-from nodeagent.core.advice import Fix, Line
-from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import UsageError
 
 #: Words from other tools, and their equivalents here. A suggestion is made only where its first
 #: word is valid: `create` leads to `bootstrap`, and `secrets create` to `secrets new`.
@@ -78,11 +74,6 @@ NEEDLESS_OPTIONS = {
     "--detach": _WAITS,
     "--timestamps": "each line of a log has its time",
 }
-#: The options of Compose's commands whose value is the next word.
-_COMPOSE_VALUE_OPTIONS = (
-    *("-e", "--env", "-u", "--user", "-w", "--workdir", "-t", "--timeout", "-f", "--file", "-p"),
-    *("--name", "--entrypoint", "--profile", "--env-file", "--scale", "--rmi", "-s", "--signal"),
-)
 
 MIN_SIMILARITY = 0.75  # the similarity of a four-letter word with two letters swapped
 NEGATION = re.compile(r"^(un|de|dis|no-?)|(?<=^with)out")
@@ -101,44 +92,6 @@ def did_you_mean(typed: str, valid_words: Collection[str]) -> str:
     if not synonyms:
         return ""
     return f" (did you mean {' or '.join(synonyms)}?)"
-
-
-def refuse_compose_command(name: str, words: Sequence[str]) -> None:
-    """Raise UsageError, with the command line to type, if this is one of Compose's commands."""
-    from nodeagent.commands.command_line import names_cluster
-
-    values = _COMPOSE_VALUE_OPTIONS if name != "rm" else ()  # its -f and -s are switches
-    positions = [
-        at
-        for at, (before, word) in enumerate(zip(["", *words], words, strict=False))
-        if not word.startswith("-") and before not in values
-    ]
-    cluster = [words[positions.pop(0)]] if positions and names_cluster(words[positions[0]]) else []
-    names = [words[at] for at in positions]
-
-    def command(verb: str, *rest: str) -> Fix:
-        return Fix(shell_command("nodeagent", verb, *cluster, *rest))
-
-    volumes = [] if {"-v", "--volumes"}.isdisjoint(words) else ["--volumes"]
-    undeploy = ["To remove a stack, run:", command("undeploy", *names[:1] or ["STACK"], *volumes)]
-    remove = shell_command("nodeagent", "remove", *cluster or ["CLUSTER"], "NODE")
-    stop = command("deploy", *(f"--scale={each}=0" for each in names or ["SERVICE"]))
-    in_container = list(words[positions[0] + 1 :]) if positions else []
-    if in_container and "--" not in in_container:
-        in_container.insert(0, "--")
-    run = command("exec", *names[:1] or ["SERVICE"], "--new", *in_container)
-    advice: dict[str, list[Line]] = {
-        "up": ["To deploy the project, and wait until it is up, run:", command("deploy")],
-        "start": ["To start the project's stopped services, deploy it:", command("deploy")],
-        "stop": ["To stop a service, deploy the project without its replicas:", stop],
-        "build": ["To build the images and deploy them, run:", command("deploy", "--build")],
-        "pull": ["To deploy the newest images, run:", command("deploy", "--pull")],
-        "down": [*undeploy],
-        "rm": [*undeploy, "To remove a node from the cluster, run:", Fix(remove)],
-        "run": ["To run a command in a new container of a service, run:", run],
-    }
-    if name in advice:
-        raise UsageError([f"{name} is a command of Compose.", *advice[name]])
 
 
 def _is_typo_of(word: str, typed: str) -> bool:

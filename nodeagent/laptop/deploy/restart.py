@@ -137,8 +137,8 @@ class Restart:
                 "there is nothing to restart. To start a service or to run a job, deploy its stack"
             )
         for check in (self._refuse_data, self._refuse_anonymous_data, self._refuse_other_image):
-            for reason, *advice in check(services, swarm):
-                lines = [f"nothing was restarted, because {reason!s}.", *advice]
+            for obstacle, *advice in check(services, swarm):
+                lines = [f"nothing was restarted, because {obstacle!s}.", *advice]
                 raise RefusedError([*map(printable, lines)])
         return services
 
@@ -201,11 +201,12 @@ class Restart:
                 )
         tagged = [each for each in services if "@" not in each.template.image]
         for service in self._with_moved_tag(tagged, swarm) if tagged else ():
+            force = ("docker", "service", "update", "--force", service.name)
             yield (
                 f"the image {service.template.image} of {service.name} has no digest, and a new "
                 "task could get another image with that tag",
                 "Deploy its stack, which decides on the image. To restart it anyway, run:",
-                self._command("ssh", "--", "docker", "service", "update", "--force", service.name),
+                Fix(shell_command("nodeagent", "ssh", self.directory.path, "--", *force)),
             )
 
     def _with_moved_tag(
