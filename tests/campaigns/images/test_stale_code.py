@@ -20,14 +20,18 @@ def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]
         yield made
 
 
-def site_with(owner: Owner, name: str, port: int, old: str, new: str, files=()) -> Checkout:
-    """Clone the usual site, with a change to its Compose file and with further files."""
+def site_with(
+    owner: Owner, name: str, port: int, old: str = "", new: str = "", files=()
+) -> Checkout:
+    """Clone the usual site, with a change to its Compose file and with further files.
+
+    It has a `name`, or it would be taken for a clone of another test's stack.
+    """
     site = checkouts.site(port)
-    compose = str(site["compose.yaml"])
+    compose = f"name: {name}\n{site['compose.yaml']}"
     assert old in compose
-    return Checkout.clone(
-        owner, name, {**site, "compose.yaml": compose.replace(old, new), **dict(files)}
-    )
+    site = {**site, "compose.yaml": compose.replace(old, new), **dict(files)}
+    return Checkout.clone(owner, name, site)
 
 
 def test_the_printed_fixes_freeze_no_mounted_source_code(owner: Owner) -> None:
@@ -47,7 +51,7 @@ def test_the_printed_fixes_freeze_no_mounted_source_code(owner: Owner) -> None:
 
 def test_a_new_file_of_a_directory_is_deployed_and_hides_those_of_the_image(owner: Owner) -> None:
     dockerfile = f"{checkouts.SITE_DOCKERFILE}COPY index.html /www/static/hidden.css\n"
-    site = Checkout.clone(owner, "static", {**checkouts.site(8002), "Dockerfile": dockerfile})
+    site = site_with(owner, "static", 8002, files={"Dockerfile": dockerfile})
     site.deploy()
     site.deploy({"static/new.css": "new"})
     pages = [page(owner["server1"], 8002, f"static/{it}.css") for it in ("style", "new", "hidden")]
@@ -89,7 +93,7 @@ def test_an_image_that_only_the_laptop_has_is_sent_and_rolled_back(owner: Owner)
 
 def test_a_failed_build_and_a_colleagues_clone_change_nothing(owner: Owner) -> None:
     site = Checkout.clone(owner, "shop", checkouts.site(8005))
-    site.deploy()
+    site.must("nodeagent deploy --name shop")
     tasks = site.tasks()
     site.write({"index.html": "v2", "Dockerfile": f"{checkouts.SITE_DOCKERFILE}RUN false\n"})
     assert not site.type("nodeagent deploy").endswith("exit 0")
