@@ -92,7 +92,7 @@ allow_ssh_login
 address=$(ip -4 -oneline route get 192.0.2.1 | sed -E 's/.* src ([0-9.]+).*/\1/')
 echo "server1 $(id -un)@$address" >machines.txt
 for file in Dockerfile compose.yaml; do
-    sed -n "/^# $file\$/,/^\`\`\`\$/p" "$checkout/README.md" | sed '$d' >$file
+    sed -n "/^# $file\$/,/^\`\`\`\$/p" "$checkout/README.md" | sed '$d' >"$file"
 done
 echo 'Hello, world' >index.html
 if [[ $settings ]]; then
