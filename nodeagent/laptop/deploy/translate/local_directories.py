@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import posixpath
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -28,8 +27,6 @@ from nodeagent.machine.swarm.services import SECRETS_DIRECTORY
 
 MAX_SECRETS = 100  # in one directory; each is stored in the Swarm's state
 _PLACEHOLDERS = (".gitkeep", ".keep", ".gitignore", ".empty", ".placeholder", ".DS_Store")
-#: By the convention of Docker's official images, the entrypoint only reads these directories.
-_SCRIPTS_TARGET = re.compile(r"/docker-entrypoint[\w.-]*(/.*)?")
 _SINGLE_FILE = "file"  # the name in its image of a file that cannot be a config
 
 Secret = tuple[FileSpec, JsonObject]  # with a service's reference to it
@@ -112,7 +109,9 @@ class LocalDirectories:
 
     @cached_property
     def _written(self) -> set[Path]:
-        return {local.path for mount, local in self._local.items() if _is_writable(mount)}
+        return {
+            local.path for mount, local in self._local.items() if local_paths.is_writable(mount)
+        }
 
     @cached_property
     def _volumes(self) -> dict[Path, LocalPath]:
@@ -202,10 +201,6 @@ class LocalDirectories:
         return is_mounted_as_one or self._finder.is_secret(member)
 
 
-def _is_writable(mount: Entry) -> bool:
-    return not mount["read_only"] and not _SCRIPTS_TARGET.fullmatch(mount["target"].value)
-
-
 def _may_be_file(path: Path) -> bool:
     if os.path.exists(path):
         return not os.path.isdir(path)
@@ -230,7 +225,7 @@ def _refuse_tracked(mount: Entry, volume: LocalVolume, *, is_chosen: bool) -> No
     if is_chosen:
         message = f"another mount has replaced {volume.source} with the volume {volume.key}"
         mount.refuse(message, f"write `- {volume.item(volume.key)}` here too")
-    elif _is_writable(mount):
+    elif local_paths.is_writable(mount):
         message = f"{volume.source} is writable, but git tracks files in it"
         mount.refuse(message, "; or, ".join(volume.choices), is_fixable=True)
 

@@ -17,6 +17,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy.specs import FileKind, FileSpec
 from nodeagent.laptop.deploy.translate import files
 from nodeagent.laptop.deploy.translate.entries import Entry
+from nodeagent.machine import git
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import STACK_LABEL
 
@@ -25,6 +26,9 @@ _MAX_STEM_LENGTH = 24
 _HOME = re.compile(r"~|\$\{?HOME\b")
 _FILE_NAME = re.compile(r".*\.(?!d$)[A-Za-z][A-Za-z0-9]{0,9}|[A-Z][a-z]+file")
 DATA_FILE = re.compile(r".*\.(db|sqlite3?|rdb|log)|acme\.json")  # its program has to write to it
+#: By the convention of Docker's official images, the entrypoint only reads these directories.
+_SCRIPTS_TARGET = re.compile(r"/docker-entrypoint[\w.-]*(/.*)?")
+_SETTINGS_TARGETS = ("/etc/", "/usr/local/etc/")
 
 
 class Kind(enum.Enum):
@@ -83,11 +87,22 @@ def looks_like_file(name: str) -> bool:
     return _FILE_NAME.fullmatch(name.lstrip(".")) is not None
 
 
+def is_writable(mount: Entry) -> bool:
+    return not mount["read_only"] and not _SCRIPTS_TARGET.fullmatch(mount["target"].value)
+
+
+def is_packed_file(mount: Entry, local: LocalPath) -> bool:
+    return local.kind is Kind.ODD_FILE and not is_writable(mount)
+
+
 def as_file(mount: Entry, local: LocalPath) -> tuple[FileSpec, JsonObject] | None:
     """Return the config or secret that replaces a mount, and the service's reference to it."""
-    if local.kind is not Kind.SMALL_FILE or not mount["read_only"]:
+    is_only_read = not is_writable(mount) or _is_tracked_setting(mount, local)
+    if local.kind is not Kind.SMALL_FILE or not is_only_read:
         _refuse_file(mount, local)
         return None
+    if not mount["read_only"]:
+        mount.findings.notes.append(f"The file {local.portable} is mounted read-only.")
     try:
         content, mode = local.path.read_bytes(), local.path.stat().st_mode
     except OSError as error:
@@ -153,6 +168,14 @@ def refuse(mount: Entry, local: LocalPath, hint: str, *, is_fixable: bool = Fals
         message = f"{local.portable} does not exist on this computer"
     hint += "; or, for a path on the nodes, write it in full, beginning with /"
     mount.refuse(message, hint, is_fixable=is_fixable)
+
+
+def _is_tracked_setting(mount: Entry, local: LocalPath) -> bool:
+    """Such a file needs no `:ro`, because a service that changed it would change the checkout."""
+    if DATA_FILE.fullmatch(local.path.name):
+        return False
+    is_setting = mount["target"].value.startswith(_SETTINGS_TARGETS)
+    return is_setting and bool(git.tracked_below(local.path))
 
 
 def _refuse_file(mount: Entry, local: LocalPath) -> None:

@@ -47,7 +47,7 @@ def file_system(service: Entry, directories: LocalDirectories) -> FileSystem:
             if volume := directories.as_volume(mount, local):
                 result.volumes.append(volume)
                 mounts.append((mount, _local_volume_mount(mount, volume)))
-        elif local.kind is Kind.DIRECTORY or (local.kind is Kind.ODD_FILE and mount["read_only"]):
+        elif local.kind is Kind.DIRECTORY or local_paths.is_packed_file(mount, local):
             released.append((mount, local))
         elif replacement := local_paths.as_file(mount, local):
             replacements.append((mount, replacement))

@@ -67,6 +67,38 @@ def test_a_file_that_cannot_be_a_config_is_packed(content):
     assert files_at(stack, "/geo") == {mount_at(stack, "/geo")["Source"].split("/")[-1]: content}
 
 
+@pytest.mark.parametrize(
+    ("target", "size", "is_tracked"),
+    [
+        ("/docker-entrypoint-initdb.d/1.sql", 1, False),
+        ("/docker-entrypoint-initdb.d/dump.sql", 600_000, False),
+        ("/etc/caddy/Caddyfile", 1, True),
+        ("/usr/local/etc/php/php.ini", 1, True),
+    ],
+)
+def test_a_file_that_is_only_read_by_convention_needs_no_ro(target, size, is_tracked):
+    write("file", b"x" * size)
+    track(*["file"] * is_tracked)
+    plain, read_only = (specs(web(f"volumes: ['./file:{target}{it}']")) for it in ("", ":ro"))
+    assert plain.services[0].spec == read_only.services[0].spec
+    assert ("The file ./file is mounted read-only." in plain.notes) == (size == 1)
+
+
+@pytest.mark.parametrize(
+    ("name", "target", "content", "is_tracked"),
+    [
+        pytest.param("wg0.conf", "/etc/wireguard/wg0.conf", "x", False, id="untracked"),
+        pytest.param("users.json", "/etcd/users.json", "x", True, id="elsewhere"),
+        pytest.param("acme.json", "/etc/traefik/acme.json", "{}", True, id="data"),
+        pytest.param("state.json", "/etc/app/state.json", "", True, id="empty"),
+    ],
+)
+def test_a_file_that_may_be_written_is_refused(name, target, content, is_tracked):
+    write(name, content)
+    track(*[name] * is_tracked)
+    assert "on this computer" in problems(web(f"volumes: ['./{name}:{target}']"))[0].message
+
+
 def test_nested_mounts_get_mount_points_and_hide_what_is_there():
     for path in (
         "app/main.js",
