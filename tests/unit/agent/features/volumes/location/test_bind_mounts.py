@@ -1,6 +1,6 @@
 """A service's directory on a simulated cluster: its disk goes and returns, and it is deleted.
 
-The directories are real. The mount table is a stand-in, and the journey `volumes` has a real disk.
+The directories are real. The mount table is a stand-in; the campaign `directories` has a real disk.
 """
 
 from __future__ import annotations
