@@ -32,6 +32,8 @@ FEWER_STREAMS = {
 #: Long files begin first, so that no stream has one of them left when the others have ended.
 LONGEST = {
     "crashes": ("test_kills", "test_soak", "test_hung"),
+    # It also has to end before its stream makes the other files' cluster, which has the same names.
+    "daily_work": ("test_one_off",),
     "diagnose_nodes": ("test_listed_faults", "test_hard_cases"),
     "directories": ("test_databases", "test_trees"),
     "drains": ("test_drain", "test_moves"),

@@ -34,5 +34,5 @@ def print_next_steps(directory: ClusterDirectory, say: Say) -> None:
     say(f"User-data for more machines: {user_data}")
     push = shell_command("nodeagent", "push", directory.path)
     say(advise(f"To change settings, edit {directory.cluster_yaml().path} and run:", push))
-    deploy = shell_command("nodeagent", "deploy", directory.path, "STACK_FILE")
-    say(advise("To deploy an application, run:", deploy))
+    deploy = shell_command("nodeagent", "deploy", directory.path)
+    say(advise("To deploy the Compose file in this directory, run:", deploy))

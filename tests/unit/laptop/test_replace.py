@@ -256,7 +256,7 @@ def test_a_node_that_only_the_swarm_has_is_removed_once_it_is_down(laptop: Lapto
 
 def test_a_new_cluster_is_used_without_a_docker_context(capsys: pytest.CaptureFixture[str]) -> None:
     print_next_steps(Laptop().directory, print)
-    assert capsys.readouterr().out.endswith(" nodeagent deploy demo STACK_FILE\n")
+    assert capsys.readouterr().out.endswith(" nodeagent deploy demo\n")
 
 
 @pytest.mark.parametrize(
