@@ -37,6 +37,7 @@ USUAL = {
     "login": "elm",
     "port": "80",
     "name": "elm",
+    "names": "site",
 }
 #: Up to a text that is an unquoted word of a command, or the start of one.
 PROGRAM = rf"nodeagent (?:{'|'.join(COMMANDS)})|docker \w+|echo|mv"

@@ -73,7 +73,8 @@ def test_the_wait_ends_with_the_last_listing(
         clock = FakeClock()
         monkeypatch.setattr("nodeagent.machine.clock.SystemClock", lambda: clock)
         monkeypatch.setattr("nodeagent.machine.probes.container.ContainerProbe", lambda: None)
-        monkeypatch.setattr("nodeagent.commands.diagnose.is_node", lambda: True)
+        for module in ("command_line", "diagnose"):
+            monkeypatch.setattr(f"nodeagent.commands.{module}.is_node", lambda: True)
         monkeypatch.setattr("nodeagent.commands.diagnose._with_task_nodes", lambda _, own, __: own)
         collect = "nodeagent.diagnose.diagnose.collect_facts"
         monkeypatch.setattr(collect, lambda *_, **__: facts_with(current))

@@ -48,7 +48,8 @@ def tools(monkeypatch: pytest.MonkeyPatch) -> Mock:
     tools.swarm_contents.return_value = {"secret": []}
     job = BackupJob(server.spec, server.host, tools)
     monkeypatch.setattr("nodeagent.commands.backup.local_backup_job", lambda _command: job)
-    monkeypatch.setattr("nodeagent.commands.restore.is_node", lambda: True)
+    for module in ("command_line", "restore"):
+        monkeypatch.setattr(f"nodeagent.commands.{module}.is_node", lambda: True)
     return tools
 
 

@@ -12,6 +12,8 @@ from nodeagent.commands import deploy as deploy_command
 from nodeagent.laptop.deploy.complete import images
 from nodeagent.laptop.deploy.on_node import RegistryAnswer
 from nodeagent.laptop.deploy.plan.plan_output import plan_json
+from nodeagent.laptop.deploy.read.files import read_project
+from nodeagent.laptop.deploy.translate.stack import translate
 from nodeagent.machine.docker.data_on_node import ImageContents
 from nodeagent.shared.records.volume_records import Location, LocationHistory
 from tests.unit.laptop.deploy.data.test_data import (
@@ -25,7 +27,6 @@ from tests.unit.laptop.deploy.data.test_data import (
     roll_back,
 )
 from tests.unit.laptop.deploy.simulated_swarm import WORKERS, SimulatedSwarm
-from tests.unit.laptop.deploy.stacks import stack_of
 
 OLD, NEW = (f"sha256:{digit * 64}" for digit in "12")
 MOUNT = f"volumes: ['data:{DATA}']"
@@ -78,14 +79,20 @@ def test_only_the_application_follows_its_tag_until_the_printed_command_is_run(s
 
 
 @pytest.mark.parametrize(("options", "policy"), [([], "missing"), (["--pull"], "always")])
-def test_the_flag_overrides_the_file_and_is_repeated_in_advice(monkeypatch, options, policy):
-    deployment, listing = Mock(), Mock(services=[])
+def test_the_flag_overrides_the_file_and_is_repeated_in_advice(
+    monkeypatch, tmp_path, swarm, options, policy
+):
+    deployment = Mock()
     monkeypatch.setattr("nodeagent.laptop.deploy.deploy.Deployment", deployment)
-    monkeypatch.setattr("nodeagent.laptop.services.ask_manager", lambda *_: (None, listing, 0))
+    monkeypatch.setattr("nodeagent.laptop.deploy.target.DeployTarget", lambda *_: swarm)
+    monkeypatch.setattr("nodeagent.laptop.services.ask_manager", lambda *_: (0, swarm.listing, 0))
     monkeypatch.setattr(deploy_command, "logins_for", lambda *_: {})
-    words = ["deploy", "demo", "f", *options]
-    stack = stack_of("shop", {"services": {"db": {"image": "db", "pull_policy": "missing"}}})
-    deploy_command._deploy(Mock(), stack, "", make_parser(words).parse_args(words), Mock())
+    monkeypatch.setattr(deploy_command, "_ignore_secret_files", Mock())
+    path = tmp_path / "f"
+    path.write_text("services: {db: {image: db, pull_policy: missing}}")
+    words, project = ["deploy", "demo", str(path), *options], read_project([path], {}, name="shop")
+    arguments = make_parser(words).parse_args(words)
+    deploy_command._deploy(Mock(), translate(project), project, arguments, Mock())
     request = deployment.call_args.args[0]
     assert (request.stack.services[0].pull_policy, request.command[1:]) == (policy, words)
 

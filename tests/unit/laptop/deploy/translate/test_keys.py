@@ -22,7 +22,8 @@ def test_no_key_of_the_specification_is_missing():
             continue
         parent = max((each for each in KEYS if pattern.startswith(each)), key=len)
         key = re.findall(r"\w+", pattern.removeprefix(parent))[0]
-        assert KEYS[parent][key].outcome is not Outcome.TRANSLATED, pattern
+        is_passed_on = (parent, key) == ("services.*", "build")  # buildx reads its keys
+        assert is_passed_on or KEYS[parent][key].outcome is not Outcome.TRANSLATED, pattern
 
 
 def test_keys_that_cannot_matter_share_one_note():
@@ -30,9 +31,7 @@ def test_keys_that_cannot_matter_share_one_note():
         "version: '3'\n"
         + web("build: ., expose: [80], links: [db], volumes: ['/etc/a:/a:z']", "  db: {image: db}")
     )
-    assert stack.notes == [
-        "Ignoring keys that have no effect in a Swarm: build, expose, volumes.selinux."
-    ]
+    assert stack.notes == ["Ignoring keys that have no effect in a Swarm: expose, volumes.selinux."]
 
 
 @pytest.mark.parametrize(
