@@ -93,9 +93,15 @@ def new_reader(lab: Lab, nodes: list[Machine], home: Path) -> Iterator[Reader]:
     """Follow the README until the application answers."""
     reader = Reader(booted(lab, nodes, home), README, TIMEOUT_S)
     create_cluster(reader, nodes)
+    with deployed(reader):
+        yield reader
+
+
+@contextlib.contextmanager
+def deployed(reader: Reader) -> Iterator[None]:
     with laptop_docker.running(reader.laptop):
         reader.follow(before="Hello again")
-        yield reader
+        yield
 
 
 @pytest.fixture(scope="package")
@@ -105,8 +111,14 @@ def nodes(lab: Lab) -> Iterator[list[Machine]]:
 
 
 @pytest.fixture(scope="package")
-def reader(
-    lab: Lab, nodes: list[Machine], tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Reader]:
-    with new_reader(lab, nodes, tmp_path_factory.mktemp("readme")) as made:
-        yield made
+def founder(lab: Lab, nodes: list[Machine], tmp_path_factory: pytest.TempPathFactory) -> Reader:
+    """The reader, before the first deployment. Both parts together take most of a time limit."""
+    made = Reader(booted(lab, nodes, tmp_path_factory.mktemp("readme")), README, TIMEOUT_S)
+    create_cluster(made, nodes)
+    return made
+
+
+@pytest.fixture(scope="package")
+def reader(founder: Reader) -> Iterator[Reader]:
+    with deployed(founder):
+        yield founder

@@ -42,6 +42,11 @@ def push_with_public_ports(reader: Reader) -> None:
     reader.follow(before="nodeagent status")
 
 
+def test_all_machines_have_joined(founder: Reader) -> None:
+    listed = founder.laptop.must(f"{DOCKER} node ls --format {{{{.Hostname}}}}:{{{{.Status}}}}")
+    assert {f"{name}:Ready" for name in ADDRESSES} <= set(listed.split())
+
+
 def test_every_node_answers_and_a_task_reaches_the_virtual_address(
     reader: Reader, nodes: list[Machine]
 ) -> None:
