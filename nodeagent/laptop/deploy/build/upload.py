@@ -218,7 +218,9 @@ def _new_needs(
     present, image = swarm.by_name.get(service.name), service.template.image
     if present and present.template.image != image and references.image_digest(image):
         yield from ((node, ("image", image)) for node in swarm.nodes_of(present))
-    known = references.directory_digests(present.spec) if present else set()
+    # A service without a running task may be waiting for a directory that the cluster had lost.
+    is_running = present is not None and bool(swarm.running_tasks(present))
+    known = references.directory_digests(present.spec) if present and is_running else set()
     for digest in references.directory_digests(service.spec) - known:
         for node in swarm.nodes:
             if node.is_available and not pins.unmet_constraints(service, node):

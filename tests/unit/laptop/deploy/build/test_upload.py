@@ -10,8 +10,9 @@ from nodeagent.core.advice import as_text
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.laptop.deploy.build.local_image import LocalImage, LocalLayer, gzipped
 from nodeagent.laptop.deploy.build.upload import Upload
-from nodeagent.machine.image_store import manifests
+from nodeagent.machine.image_store import manifests, references
 from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.swarm_listing import SwarmListing
 from tests.unit.laptop.deploy.build.stores import Stores, local_image
 
@@ -113,3 +114,15 @@ def test_a_collection_spares_an_upload_until_it_is_finished(stores):
     lost = manifests.digest_of(b"never sent")
     assert upload(stores).keep([digest, lost]) == {lost}
     assert holders(stores, digest) == SERVERS
+
+
+@pytest.mark.parametrize(("state", "nodes"), [("running", []), ("rejected", [*SERVERS, "w1"])])
+def test_an_unchanged_directory_is_unpacked_if_its_service_cannot_start(stores, state, nodes):
+    digest = manifests.digest_of(b"directory")
+    mount = {"Type": "bind", "Source": references.directory_path(digest), "Target": "/srv"}
+    spec = {"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "web", "Mounts": [mount]}}}
+    service = SwarmService({"ID": "web", "Spec": spec})
+    task = {"ID": "t", "ServiceID": "web", "NodeID": "w1", "DesiredState": "running"}
+    swarm = SwarmListing([service], [SwarmTask({**task, "Status": {"State": state}})], NODES)
+    Upload(stores.cluster, swarm).prepare_nodes([service])
+    assert stores.prepared == {node: [digest] for node in nodes}
