@@ -19,7 +19,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
 from nodeagent.laptop.deploy.apply.apply import Applier
 from nodeagent.laptop.deploy.apply.handover import TimedOut
-from nodeagent.laptop.deploy.apply.locked_changes import LockedChanges
+from nodeagent.laptop.deploy.apply.locked_changes import LockedChanges, locked
 from nodeagent.laptop.deploy.apply.retirement import Retirement
 from nodeagent.laptop.deploy.complete.completion import complete
 from nodeagent.laptop.deploy.complete.image_lookup import ImageLookup
@@ -48,7 +48,7 @@ from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import problems, writers
 from nodeagent.shared.volumes.judge import judge_volumes
 from nodeagent.shared.volumes.locations import Locations
-from nodeagent.shared.volumes.locks import ANY_NEW_PATH, Claim, DataLock
+from nodeagent.shared.volumes.locks import ANY_NEW_PATH, Claim
 from nodeagent.shared.volumes.mounts import has_data, is_concurrent, local_mounts
 
 POLL_S = 1.0
@@ -131,7 +131,7 @@ class Deployment:
             confirm(f"{self._verb.capitalize()} stack {self._stack.name}?")
         while True:
             claimed = self._complete(swarm)  # before the lock, since a node may have to pull
-            with self._locked(claimed, swarm) as confirm_lock:
+            with self._locked(claimed, swarm) as changes:
                 swarm = self.target.read_swarm(self._stack.name)[0]
                 stack = self._complete(swarm)
                 if not _volume_names(stack) <= _volume_names(claimed):
@@ -141,7 +141,7 @@ class Deployment:
                 # The agents continue a move or a restore whose command was interrupted.
                 running = list(filter(_ends_by_itself, planner.restores))
                 if not running:
-                    self._deploy(self._plan(stack, seen), confirmed, confirm_lock)
+                    self._deploy(self._plan(stack, seen), confirmed, changes)
                     return
             self._wait_for_restores(stack, planner, running[0])
 
@@ -179,26 +179,18 @@ class Deployment:
         chosen, command = self._images.find(swarm), self.request.command
         return complete(self._stack, chosen, swarm, command, is_rollback=is_rollback)
 
-    @contextlib.contextmanager
-    def _locked(self, stack: StackSpecs, swarm: SwarmListing) -> Iterator[Callable[[], None]]:
-        """Hold the lock, and yield the function that confirms it.
-
-        A stack without data can be deployed while Consul is down, since that may be the fix.
-        """
-        is_needed = involves_data(stack, swarm)
-        consul = self.target.consul(is_patient=is_needed)
-        lock = DataLock(consul, self._keys, self.clock, self._claim(stack, swarm))
-        confirm: Callable[[], None] = lock.confirm
-        with contextlib.ExitStack() as held:
-            try:
-                held.enter_context(lock.held(self.say, self.request.timeout_s))
-            except HostError:
-                if is_needed:
-                    raise
-                self.say("Continuing without a lock, because Consul does not answer.")
-                confirm = _without_lock
-            lock.consul = self.target.consul(is_patient=True)  # an election must not end it
-            yield confirm
+    def _locked(
+        self, stack: StackSpecs, swarm: SwarmListing
+    ) -> contextlib.AbstractContextManager[LockedChanges]:
+        return locked(
+            self.target,
+            self._keys,
+            self._claim(stack, swarm),
+            clock=self.clock,
+            say=self.say,
+            timeout_s=self.request.timeout_s,
+            has_data=involves_data(stack, swarm),
+        )
 
     def _claim(self, stack: StackSpecs, swarm: SwarmListing) -> Claim:
         """Claim the volumes that may get a writer or a record; others can be shared with stacks."""
@@ -299,24 +291,23 @@ class Deployment:
 
     # -- Deploying
 
-    def _deploy(self, plan: Plan, confirmed: Plan | None, confirm_lock: Callable[[], None]) -> None:
+    def _deploy(self, plan: Plan, confirmed: Plan | None, changes: LockedChanges) -> None:
         if confirmed is None:
             self._print(plan)
         elif decisions(plan) != decisions(confirmed):
             raise RefusedError(
                 "the stack has changed meanwhile, so nothing was done: run this again"
             )
-        changes = LockedChanges(self.target, self._keys, confirm_lock)
         recorder = self._recorder(changes)
         history = recorder.store(plan, self.request.rollback_to)
         try:
             after = self._apply(plan, history, changes)
         except RefusedError as error:
             with contextlib.suppress(HostError):
-                confirm_lock()  # otherwise the history may have changed, and with it the advice
+                changes.confirm_lock()  # otherwise the history and the advice may have changed
             recorder.set_result(history, FAILED)
             raise type(error)([error.advice, *self._next_steps(error, history)]) from None
-        confirm_lock()  # otherwise another command may have begun to replace this release
+        changes.confirm_lock()  # otherwise another command may be replacing this release
         recorder.set_result(history, UP, after)
         self._say_success(plan, after)
 
@@ -375,10 +366,6 @@ class Deployment:
 def _written_paths(service: SwarmService) -> set[str]:
     paths = {path for path, mount in mounted_paths(service) if not mount.is_read_only}
     return paths if has_data(service) and (service.replicas or service.is_global) else set()
-
-
-def _without_lock() -> None:
-    """Stands in for the confirmation of a lock."""
 
 
 def _refuse_change() -> None:

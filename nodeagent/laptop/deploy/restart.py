@@ -6,8 +6,8 @@ Unlike `deploy`, it cannot pin a service or name its volumes, so it refuses wher
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
 
 from nodeagent.core.advice import Fix, Line, Say, printable
 from nodeagent.core.control_characters import one_line, shell_command
@@ -17,7 +17,7 @@ from nodeagent.core.progress import Done
 from nodeagent.laptop.applications.selection import select
 from nodeagent.laptop.deploy.apply.apply import explain_failures
 from nodeagent.laptop.deploy.apply.handover import TimedOut
-from nodeagent.laptop.deploy.apply.locked_changes import LockedChanges
+from nodeagent.laptop.deploy.apply.locked_changes import LockedChanges, locked
 from nodeagent.laptop.deploy.apply.rollout import StackRollout
 from nodeagent.laptop.deploy.complete.images import declared_volumes
 from nodeagent.laptop.deploy.data.switches import lost_by_removal
@@ -38,7 +38,7 @@ from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import data_risks, problems
 from nodeagent.shared.volumes.judge import StackChange, judge_volumes, sharing_data
 from nodeagent.shared.volumes.locations import Locations
-from nodeagent.shared.volumes.locks import Claim, DataLock
+from nodeagent.shared.volumes.locks import Claim
 from nodeagent.shared.volumes.mounts import anonymous_mounts, has_data, is_disposable, local_mounts
 
 _Refusal = Sequence[Line]  # the reason, and then the advice
@@ -80,7 +80,7 @@ class Restart:
 
     def run(self, swarm: SwarmListing) -> None:
         claimed = named_services(swarm, self.words)
-        with self._locked(claimed) as confirm_lock:
+        with self._locked(claimed) as changes:
             swarm = self.target.read_swarm(*_stacks_of(claimed))[0]
             services = self._plan(swarm)
             is_claimed = set(_stacks_of(services)) <= set(_stacks_of(claimed))
@@ -88,7 +88,7 @@ class Restart:
                 raise RefusedError("the services have changed meanwhile: run this again")
             self.say(f"Restarting {_listed(services)}.")
             requests = [_request(service, swarm) for service in services]
-            result = LockedChanges(self.target, self._keys, confirm_lock).send([], requests)
+            result = changes.send([], requests)
             if result.error:
                 unsent = _listed(services[result.count :])
                 raise HostError("restart", unsent, one_line(result.error))
@@ -102,25 +102,17 @@ class Restart:
     def _command(self, name: str, *words: str) -> Fix:
         return Fix(shell_command("nodeagent", name, self.directory.path, *words))
 
-    @contextlib.contextmanager
-    def _locked(self, services: Sequence[SwarmService]) -> Iterator[Callable[[], None]]:
-        """Yield the function that confirms the lock. As in `deploy`, only data needs Consul."""
-        is_needed = any(map(has_data, services))
-        consul = self.target.consul(is_patient=is_needed)
+    def _locked(self, services: Sequence[SwarmService]) -> AbstractContextManager[LockedChanges]:
         owner = describe_user(self.clock.now())
-        claim = Claim(f"restart {' '.join(self.words)}", owner, _stacks_of(services))
-        lock = DataLock(consul, self._keys, self.clock, claim)
-        with contextlib.ExitStack() as held:
-            try:
-                held.enter_context(lock.held(self.say, self.timeout_s))
-            except HostError:
-                if is_needed:
-                    raise
-                self.say("Continuing without a lock, because Consul does not answer.")
-                yield lambda: None
-                return
-            lock.consul = self.target.consul(is_patient=True)  # an election must not end it
-            yield lock.confirm
+        return locked(
+            self.target,
+            self._keys,
+            Claim(f"restart {' '.join(self.words)}", owner, _stacks_of(services)),
+            clock=self.clock,
+            say=self.say,
+            timeout_s=self.timeout_s,
+            has_data=any(map(has_data, services)),
+        )
 
     # -- Planning
 

@@ -10,19 +10,24 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
-import io
 import os
 import shutil
 import stat
 import tarfile
 from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import IO
 
 from nodeagent.core import paths
 from nodeagent.machine.image_store import manifests, peers
 from nodeagent.machine.image_store.references import DIGEST, directory_digest, directory_path
-from nodeagent.machine.image_store.store import CHUNK_BYTES, ClusterImages, is_expired, room_in
+from nodeagent.machine.image_store.store import (
+    CHUNK_BYTES,
+    ClusterImages,
+    as_file,
+    is_expired,
+    room_in,
+)
 from nodeagent.machine.linux import system_calls
 
 THIS_NODE = "this node"  # in place of a server's address: its own store
@@ -194,23 +199,9 @@ def _sync(directory: Path, sync: Callable[[int], None]) -> None:
 
 
 @contextlib.contextmanager
-def _open_blob(digest: str, source: str) -> Iterator[io.BufferedReader[_ChunkReader]]:
+def _open_blob(digest: str, source: str) -> Iterator[IO[bytes]]:
     if source == THIS_NODE:
-        yield io.BufferedReader(_ChunkReader(ClusterImages().read(digest)))
+        yield as_file(ClusterImages().read(digest))
     else:
         with peers.open_blob(digest, source) as (_, chunks):
-            yield io.BufferedReader(_ChunkReader(chunks))
-
-
-class _ChunkReader(io.RawIOBase):
-    def __init__(self, chunks: Iterator[bytes]) -> None:
-        self._chunks, self._rest = chunks, memoryview(b"")
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        self._rest = self._rest or memoryview(next(self._chunks, b""))
-        size = min(len(buffer), len(self._rest))
-        buffer[:size], self._rest = self._rest[:size], self._rest[size:]
-        return size
+            yield as_file(chunks)

@@ -1,6 +1,7 @@
 """Times a changed line until three nodes answer with it, beside Docker's way with a registry.
 
 The programs take turns on one cluster, with one directory and one builder. Each has its own stack.
+The builder has containerd's store, as Docker Desktop and a new Engine do.
 The laptop's commands run in the network of its Engine, so one link carries all that it sends.
 """
 
@@ -176,7 +177,7 @@ def prepared(lab: Lab) -> Iterator[Bench]:
             "PYTHONPATH": "",  # or it would run the checkout's code
         }
         authority = undo.enter_context(registry.started(lab, home.parent, is_open=True))
-        desktop = undo.enter_context(laptop_docker.running(laptop))
+        desktop = undo.enter_context(laptop_docker.running(laptop, has_containerds_store=True))
         registry.trust(desktop, authority)
         laptop.network = Path(f"/proc/{desktop.leader}/ns/net")
         trust = functools.partial(registry.trust, authority=authority)

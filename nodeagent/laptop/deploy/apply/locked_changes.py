@@ -5,18 +5,51 @@ A command that was suspended, or cut off from Consul, may have lost its lock to 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+import contextlib
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
+from nodeagent.core.advice import Say
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy.on_node import LabelUpdate, ObjectRequest, SendResult, ServiceRequest
 from nodeagent.laptop.deploy.target import DeployTarget
 from nodeagent.machine.docker.data_on_node import AnonymousVolume
+from nodeagent.machine.protocols import Clock
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import backed_up_services
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.volumes.locks import Claim, DataLock
+
+
+@contextlib.contextmanager
+def locked(
+    target: DeployTarget,
+    keys: KvKeys,
+    claim: Claim,
+    *,
+    clock: Clock,
+    say: Say,
+    timeout_s: float,
+    has_data: bool,
+) -> Iterator[LockedChanges]:
+    """Hold the lock until the block ends.
+
+    Services without data can be changed while Consul is down, since that may be the fix.
+    """
+    lock = DataLock(target.consul(is_patient=has_data), keys, clock, claim)
+    changes = LockedChanges(target, keys, lock.confirm)
+    with contextlib.ExitStack() as held:
+        try:
+            held.enter_context(lock.held(say, timeout_s))
+        except HostError:
+            if has_data:
+                raise
+            say("Continuing without a lock, because Consul does not answer.")
+            changes = LockedChanges(target, keys, confirm_lock=lambda: None)
+        lock.consul = target.consul(is_patient=True)  # an election must not end it
+        yield changes
 
 
 @frozen_dataclass

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import gzip
-import io
 import sys
 import zlib
 from collections.abc import Iterator, Sequence
-from typing import IO, Any
+from typing import IO
 
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -15,7 +14,7 @@ from nodeagent.machine.docker.data_on_node import ensure_image
 from nodeagent.machine.image_store import manifests
 from nodeagent.machine.image_store.directories import unpack_directories
 from nodeagent.machine.image_store.peers import copy_image
-from nodeagent.machine.image_store.store import CHUNK_BYTES, ClusterImages
+from nodeagent.machine.image_store.store import CHUNK_BYTES, ClusterImages, as_file
 
 LENGTH_BYTES = 4  # before each chunk of a layer; a length of 0 ends the layer
 
@@ -91,7 +90,7 @@ def _store_image(store: ClusterImages, lease: str, configs: Sequence[str]) -> st
 
 def _read_layer(source: IO[bytes]) -> Iterator[bytes]:
     try:
-        with gzip.GzipFile(fileobj=io.BufferedReader(_Chunks(source))) as layer:
+        with gzip.GzipFile(fileobj=as_file(_chunks(source))) as layer:
             while chunk := layer.read(CHUNK_BYTES):
                 print(end=".", flush=True)
                 yield chunk
@@ -99,20 +98,7 @@ def _read_layer(source: IO[bytes]) -> Iterator[bytes]:
         raise OSError(f"the upload is incomplete: {error}") from error
 
 
-class _Chunks(io.RawIOBase):
-    """One layer of the input, as a file."""
-
-    def __init__(self, source: IO[bytes]) -> None:
-        self._source, self._left, self._has_ended = source, 0, False
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        if not (self._left or self._has_ended):
-            self._left = int.from_bytes(self._source.read(LENGTH_BYTES), "big")
-            self._has_ended = not self._left
-        chunk = self._source.read(min(self._left, len(buffer)))
-        self._left -= len(chunk)
-        buffer[: len(chunk)] = chunk
-        return len(chunk)
+def _chunks(source: IO[bytes]) -> Iterator[bytes]:
+    """Yield the input until its next layer begins."""
+    while length := int.from_bytes(source.read(LENGTH_BYTES), "big"):
+        yield source.read(length)
