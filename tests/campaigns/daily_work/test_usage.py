@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import statistics
 from typing import Any
 
 import pytest
@@ -38,6 +39,15 @@ def wait_until_busy(machine: Machine) -> None:
     wait_until(lambda: machine.sh(f"docker logs {container}") == "ready", 120, "its files")
 
 
+def docker_stats(machine: Machine) -> tuple[float, float]:
+    """The medians of three samples. On a busy box, one has shown 0.16 CPUs under a limit of 0.1."""
+    samples = [machine.sh(f"{STATS} {volumes.container(machine, 'busy')}") for _ in range(3)]
+    print(samples)
+    numbers = [map(float, re.findall(r"[\d.]+", each)[:2]) for each in samples]
+    percent, memory_mib = map(statistics.median, zip(*numbers, strict=True))
+    return percent / 100, memory_mib
+
+
 def test_the_usage_agrees_with_docker_stats_or_is_unknown(owner):
     laptop, server = owner.laptop, owner["server1"]
     owner.rent({"worker1": 21}, for_wireguard=True)  # for a kernel of its own
@@ -58,10 +68,9 @@ def test_the_usage_agrees_with_docker_stats_or_is_unknown(owner):
     assert sorted(task["node"] for task in found["tasks"]) == sorted(owner.machines)
     for task in found["tasks"]:
         machine, node = owner[task["node"]], found["usage"]["nodes"][task["node"]]
-        print(stats := machine.sh(f"{STATS} {volumes.container(machine, 'busy')}"))
-        percent, memory_mib = map(float, re.findall(r"[\d.]+", stats)[:2])
+        cpus, memory_mib = docker_stats(machine)
         assert found["usage"]["tasks"][task["id"]] == {
-            "cpus": pytest.approx(percent / 100, abs=0.04),
+            "cpus": pytest.approx(cpus, abs=0.04),
             "cpu_limit": 0.1,
             "memory_bytes": pytest.approx(memory_mib * MIB, abs=MIB),
             "memory_limit_bytes": 128 * MIB,
