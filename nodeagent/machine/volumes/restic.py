@@ -30,6 +30,8 @@ from nodeagent.machine.volumes import restic_process
 
 COMMAND_TIMEOUT_S = DAY_S  # for a transfer; the next attempt does not repeat what this one has sent
 OPEN_TIMEOUT_S = 30  # since 0.17, restic retries each request for a quarter of an hour
+#: restic calibrates its key derivation, for which a job of low priority waits on a busy node.
+CREATE_TIMEOUT_S = 10 * MINUTE_S
 LIST_TIMEOUT_S = 10 * MINUTE_S
 STALE_LOCK_S = 30 * MINUTE_S  # restic internal/restic/lock.go; it renews its locks every 5 minutes
 SPARSE_SINCE = (0, 15)  # `restore --sparse`
@@ -117,7 +119,7 @@ class Restic:
 
         Up to 0.14, restic overwrites a repository that it cannot read.
         """
-        self._run("init", timeout_s=OPEN_TIMEOUT_S)
+        self._run("init", timeout_s=CREATE_TIMEOUT_S)
 
     def remove_stale_locks(self) -> None:
         """Open the repository, and remove the locks of processes that were killed.

@@ -12,6 +12,7 @@ from typing import IO
 import pytest
 
 from nodeagent.agent.features.volumes.backup import repositories
+from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.quantities import HOUR_S
 from nodeagent.machine.model import FileStatus
@@ -58,6 +59,16 @@ def test_a_repository_is_created_once_and_only_if_it_is_not_there(host: Host) ->
     with pytest.raises(HostError, match="it is gone from the storage"):
         repositories.prepare(host, program.restic)
     assert [command[0] for command in program.commands] == ["list", "list", "init", "list"]
+
+
+def test_a_busy_node_may_take_minutes_to_create_a_repository(host: Host) -> None:
+    def slow_restic(call: Call, _output: IO[bytes]) -> ResticOutcome:
+        if call.command[2] != "init":
+            return ResticOutcome(1, NOT_THERE)
+        return ResticOutcome(0 if call.timeout_s > 120 else None, "")
+
+    repositories.prepare(host, Restic("/r", Secret("word"), run_process=slow_restic))
+    assert host.files.names(paths.KNOWN_REPOSITORIES)
 
 
 @pytest.mark.parametrize(
