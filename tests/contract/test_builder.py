@@ -32,6 +32,12 @@ services:
   web.1:
     build:
       args: [PRICE]
+      network: host
+      extra_hosts: ["mirror:192.0.2.7"]
+      labels: [team=shop]
+      shm_size: 128m
+      ulimits: {{nofile: 2048}}
+      target: last
       secrets: [{{source: password, target: other}}]
       additional_contexts: {{base: "service:base"}}
       tags: [{images.BOX_IMAGE}]
@@ -41,7 +47,8 @@ services:
 secrets: {{password: {{environment: PASSWORD}}}}
 """,
     "Dockerfile": """
-FROM base
+FROM base AS last
+RUN grep -q mirror /etc/hosts && [ $(ulimit -n) = 2048 ]
 ARG PRICE
 ENV PRICE=$PRICE
 RUN --mount=type=secret,id=other grep -qx 'open sesame' /run/secrets/other
@@ -49,6 +56,7 @@ WORKDIR /app
 COPY . .
 USER 7
 CMD echo $PRICE $(id -u) $(cat code) $(ls -A)
+FROM scratch
 """,
     "Dockerfile.dockerignore": "Dockerfile*\n.*ignore\ncompose.yaml\n",
     ".env": "PASSWORD='open sesame'\nPRICE='$5'\n",

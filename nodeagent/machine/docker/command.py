@@ -40,8 +40,8 @@ class Buildx:
         self, compose_file: str, arguments: Sequence[str], variables: Mapping[str, str]
     ) -> bool:
         """Return whether the build succeeds. All its output goes to standard error."""
-        # As under Compose, a context or a secret may be anywhere.
-        allowed = ["--allow=fs=*", "--allow=ssh"] if self.has_allow else []
+        # As under Compose, a context or a secret may be anywhere, and `network: host` is enough.
+        allowed = ["--allow=fs=*", "--allow=ssh", "--allow=network.host"] if self.has_allow else []
         with _started(
             ["buildx", "bake", "--file=-", *allowed, *arguments],
             BUILD_TIMEOUT_S,

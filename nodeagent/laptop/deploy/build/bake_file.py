@@ -98,6 +98,8 @@ def bake_file(project: Project, outputs: Mapping[str, Output], platform: str) ->
         build["platforms"] = [platform]
         build["tags"] = list(outputs[key].tags) if key in outputs else []
         build["cache_to"] = [each for each in section.get("cache_to", ()) if not _is_push(each)]
+        if "ulimits" in section:
+            build["ulimits"] = {name: _soft_and_hard(it) for name, it in section["ulimits"].items()}
         file.services[_target(key)] = {"build": build}
         entitlements = list(section.get("entitlements", ()))
         if section.get("privileged"):
@@ -125,6 +127,11 @@ def _exporters(output: Output | None) -> list[str]:
     if output.layout is None:
         return ["type=docker"]
     return ["type=docker", _csv("type=oci", "tar=false", f"dest={output.layout}")]
+
+
+def _soft_and_hard(limit: Any) -> Any:
+    """Buildx reads a single number as a limit of 0."""
+    return limit if isinstance(limit, dict) else {"soft": limit, "hard": limit}
 
 
 def _is_push(cache: str) -> bool:
