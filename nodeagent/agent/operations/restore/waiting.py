@@ -6,6 +6,7 @@ the error ends with the commands that complete the restore.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -38,6 +39,7 @@ PROGRESS_INTERVAL_S = 30.0
 RETRY_TIMEOUT_S = 45.0  # for a node to receive new credentials and test them
 START_TIMEOUT_S = 10 * MINUTE_S  # for the services, whose images are pulled first
 CRASH_PATIENCE_S = 45.0  # a service may fail until the database that it needs has started
+ENGINE_PATIENCE_S = 2 * MINUTE_S
 _ACTIVITIES = {
     "waiting": "choosing backups for",
     "saving": "backing up",
@@ -141,7 +143,7 @@ def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: S
         )
         if not may_succeed and not replacements.can_assign(restored, members):
             break
-    swarm = SwarmListing.read(host)
+    swarm = _list_swarm(host)
     restores = [each for each in records.restores if each.at >= records.restored_at]
     _say_results(restores, say)
     if unfinished := [each for each in restores if each.is_unfinished]:
@@ -241,7 +243,7 @@ def until_up(
     # A task that was stopped for the exchange is still listed for a moment, and a new node may not
     # have its labels yet. No new task can count as up before this delay anyway.
     host.clock.wait(STABLE_S if restores else 0.0)
-    swarm = SwarmListing.read(host)
+    swarm = _list_swarm(host)
     _check_placement(restores, swarm)
     names = {*others, *(name for each in restores for name in each.services)}
     if blocked := names & {each.name for each in swarm.services if rehearsal.is_blocked(each)}:
@@ -252,7 +254,7 @@ def until_up(
     named = [each for each in swarm.services if each.name in names]
     awaited = {each.id: each.name for each in named if _is_awaited(swarm, each, restores)}
     left = wait_until_up(
-        lambda: (SwarmListing.read(host), host.clock.now()),
+        lambda: (_list_swarm(host), host.clock.now()),
         awaited,
         host.clock,
         lambda names: say(f"Waiting until these services are up: {names}"),
@@ -267,6 +269,14 @@ def until_up(
         raise missing.error(directory)
     if left:
         raise ServicesNotUp(left, directory)
+
+
+def _list_swarm(host: Host) -> SwarmListing:
+    """An election or a busy Engine must not end a command whose data is already in place."""
+    for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=ENGINE_PATIENCE_S):
+        with contextlib.suppress(HostError):
+            return SwarmListing.read(host)
+    return SwarmListing.read(host)
 
 
 def _is_awaited(
@@ -290,13 +300,13 @@ def _is_awaited(
 
 def say_if_stacks_are_down(host: Host, names: Collection[str], directory: str, say: Say) -> None:
     """Warn about the other services in the stacks of these, which may fail on the restored data."""
-    swarm = SwarmListing.read(host)
+    swarm = _list_swarm(host)
     stacks = {each.stack for each in swarm.services if each.name in names} - {""}
     others = [each for each in swarm.services if each.stack in stacks and each.name not in names]
     if not others:
         return
     left = wait_until_up(
-        lambda: (SwarmListing.read(host), host.clock.now()),
+        lambda: (_list_swarm(host), host.clock.now()),
         {each.id for each in others},
         host.clock,
         lambda names: say(f"Waiting for the rest of the stack: {names}"),

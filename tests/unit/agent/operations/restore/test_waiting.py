@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 import pytest
 
 from nodeagent.agent.operations.restore import waiting
-from nodeagent.core.errors import Exit, NodeagentError
+from nodeagent.core.errors import Exit, HostError, NodeagentError
+from nodeagent.shared.swarm_listing import SwarmListing
 from tests.unit.agent.operations.restore.restored_cluster import RestoredCluster, database, service
 from tests.unit.expect import Said
 
@@ -60,3 +62,18 @@ def test_the_last_line_for_a_database_that(case: str, is_whole: bool) -> None:
     assert said[-1].strip() == expected
     assert exit_code == (Exit.OK if expected.startswith("Up") else Exit.BLOCKED)
     assert cluster.waited_s < 70
+
+
+def test_an_engine_that_misses_requests_does_not_end_the_wait(monkeypatch) -> None:
+    cluster, said, calls = RestoredCluster(), Said(), itertools.count()
+    _, host = cluster.start()
+    read = SwarmListing.read
+
+    def read_every_other_time(host):
+        if next(calls) % 2:
+            raise HostError("list", "the services", "no answer within 10 s")
+        return read(host)
+
+    monkeypatch.setattr(SwarmListing, "read", read_every_other_time)
+    waiting.until_up(host, [cluster.restore], (), "demo", said.append)
+    assert said[-1] == "Up: db"
