@@ -27,6 +27,7 @@ STOP_TIMEOUT_S = 5
 STANDARD_ERROR = 2
 
 _BUILDKIT_WITH_OUTPUTS = (0, 13)  # several for one build
+_ENGINE_WITH_OUTPUTS = (26,)  # it contains that BuildKit
 
 
 @frozen_dataclass
@@ -68,6 +69,10 @@ def find_buildx() -> Buildx | None:
     # The BuildKit of the classic store lacks this label, and cannot write OCI layouts.
     has_exporter = "org.mobyproject.buildkit.worker.executor" in builder
     has_outputs = min(versions, default=()) >= _BUILDKIT_WITH_OUTPUTS
+    is_engines = re.search(r"(?m)^Driver: +docker$", builder)
+    if has_exporter and is_engines and not has_outputs:  # Debian's reports BuildKit 0.0.0
+        engine = _run(["version", "--format={{.Server.Version}}"])
+        has_outputs = version_numbers(engine) >= _ENGINE_WITH_OUTPUTS
     return Buildx("--allow" in usage, has_exporter and has_outputs)
 
 

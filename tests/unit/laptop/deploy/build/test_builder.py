@@ -25,6 +25,7 @@ from nodeagent.laptop.deploy.read.files import read_project
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.ignore_patterns import Wildcard
 from nodeagent.machine.docker import layer_cache
+from nodeagent.machine.docker.command import find_buildx
 from nodeagent.machine.image_store import manifests
 from nodeagent.machine.image_store.manifests import digest_of
 from nodeagent.machine.linux.files import LocalFiles
@@ -311,6 +312,16 @@ def test_the_cache_replaces_docker_save_unless_it_is_damaged(docker):
     write({layout / name: gzip.compress(b"other"), docker / "archive": tar(blobs(CODE))})
     assert read_code(image) == CODE
     assert not (layout / name).exists()
+
+
+@pytest.mark.parametrize(("engine", "can_add_layout"), [("26.1.5+dfsg1", True), ("25.0.3", False)])
+def test_the_engines_version_counts_if_buildkit_has_none(docker, engine, can_add_layout):
+    """As Debian's Engine answers."""
+    lines = ["Driver:  docker", "BuildKit version: v0.0.0+unknown"]
+    lines.append(" org.mobyproject.buildkit.worker.executor: containerd")
+    answers = {"buildx-inspect": "\n".join(f"echo '{line}'" for line in lines)}
+    write(answers | {"version---format={{.Server.Version}}": f"echo {engine}"}, docker)
+    assert find_buildx().can_add_layout == can_add_layout
 
 
 @pytest.mark.parametrize("is_complete", [True, False])
