@@ -10,12 +10,12 @@ from nodeagent.laptop.deploy.complete import images
 from nodeagent.laptop.deploy.complete.images import Image
 from nodeagent.laptop.deploy.data.directories import mounted_paths
 from nodeagent.laptop.deploy.on_node import EngineFacts
-from nodeagent.laptop.deploy.plan import fields
 from nodeagent.laptop.deploy.plan.taken_ports import nodes_at_risk
 from nodeagent.laptop.deploy.specs import StackSpecs
 from nodeagent.laptop.deploy.target import DeployTarget, NodeListings
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared import service_fields
 from nodeagent.shared.records.kv_keys import KvKeys, keys_of
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.judge import sharing_data
@@ -99,7 +99,7 @@ def may_be_unchanged(stack: StackSpecs, swarm: SwarmListing, chosen: Mapping[str
         present = swarm.by_name.get(wanted.name)
         if present is None or present.is_job or present.replicas != wanted.service.replicas:
             return False
-        found = fields.differences(present.spec, wanted.spec)
+        found = service_fields.differences(present.spec, wanted.spec)
         names = [each.name for each in found if each.part in ("task", "endpoint")]
         has_its_image = present.template.image == chosen[wanted.name].reference
         if not (has_its_image and all(name.startswith(_PLANNED_FIELDS) for name in names)):

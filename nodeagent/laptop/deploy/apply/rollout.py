@@ -10,11 +10,10 @@ from typing import Literal, get_args
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.core.redaction import safe_line
-from nodeagent.laptop.deploy.plan import fields
 from nodeagent.laptop.deploy.specs import Condition
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared import jobs
+from nodeagent.shared import jobs, service_fields
 from nodeagent.shared.service_state import ServiceState, has_succeeded, job_result, may_complete
 from nodeagent.shared.swarm_listing import SwarmListing
 
@@ -181,7 +180,7 @@ class StackRollout:
         if sent is None:
             return None
         stored = SwarmService.with_spec(jobs.spec_of_last_run(service))
-        found = fields.differences(stored.spec, sent)
+        found = service_fields.differences(stored.spec, sent)
         names = [each.name for each in found if each.part in ("task", "endpoint")]
         # The Swarm stores the networks' ids in place of their names.
         names = [name for name in names if not name.startswith("networks ")]

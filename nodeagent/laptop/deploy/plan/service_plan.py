@@ -18,8 +18,6 @@ from nodeagent.laptop.deploy import on_node
 from nodeagent.laptop.deploy.complete import images
 from nodeagent.laptop.deploy.data.volume_plan import Additions, VolumePlan
 from nodeagent.laptop.deploy.observe import Observation
-from nodeagent.laptop.deploy.plan import fields
-from nodeagent.laptop.deploy.plan.fields import Difference
 from nodeagent.laptop.deploy.plan.object_plan import FileId
 from nodeagent.laptop.deploy.specs import IMAGE_LABEL, ServiceSpec
 from nodeagent.machine.docker.image_names import registry_of
@@ -27,7 +25,8 @@ from nodeagent.machine.docker.logins import NO_LOGIN
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import JOB_LABEL, SwarmService, SwarmTask, with_force_update
-from nodeagent.shared import jobs
+from nodeagent.shared import jobs, service_fields
+from nodeagent.shared.service_fields import Difference
 from nodeagent.shared.volumes.writers import PARTNERS_LABEL
 
 #: The digest of the registry login, which the Engine does not return. If it was replaced without a
@@ -207,15 +206,19 @@ def _forced(
 
 
 def _differences(present: JsonObject, wanted: JsonObject) -> list[Difference]:
-    found = fields.differences(present, wanted)
+    found = service_fields.differences(present, wanted)
     hidden = {LOGIN_LABEL, images.VOLUMES_LABEL}
     if any(each.name == "image" for each in found):
         hidden.add(IMAGE_LABEL)
     return [each for each in found if each.name.removeprefix("deploy.labels ") not in hidden]
 
 
-def _changed_parts(before: JsonObject, after: JsonObject, seen: Observation) -> set[fields.Part]:
-    found = fields.differences(with_network_names(before, seen), with_network_names(after, seen))
+def _changed_parts(
+    before: JsonObject, after: JsonObject, seen: Observation
+) -> set[service_fields.Part]:
+    found = service_fields.differences(
+        with_network_names(before, seen), with_network_names(after, seen)
+    )
     return {each.part for each in found}
 
 
@@ -237,7 +240,7 @@ def _keep_unchanged_parts(
     started = [_started_with(task, present) for task in tasks if not present.is_job]
     known = [(each, _changed_parts(each, spec, seen)) for each in (present.spec, *started)]
 
-    def written(*parts: fields.Part) -> JsonObject:
+    def written(*parts: service_fields.Part) -> JsonObject:
         """Return the first known spec in which these parts are unchanged, or else the new one."""
         new = with_force_update(spec, present.template.force_update)
         return next((each for each, changed in known if changed.isdisjoint(parts)), new)
@@ -313,7 +316,7 @@ def _reason_to_force(task: SwarmTask, change: ServiceChange, present: SwarmServi
         return ""
     # The Swarm does not compare the ports of such a task, so it would keep the old ones.
     own, new = _started_with(task, present)["EndpointSpec"], change.spec["EndpointSpec"]
-    if fields.differences({"EndpointSpec": own}, {"EndpointSpec": new}):
+    if service_fields.differences({"EndpointSpec": own}, {"EndpointSpec": new}):
         return "its tasks need the new ports or endpoint mode"
     # It does compare the login. We cannot tell whether one from Docker's client was the same.
     login_changed_at = str(present.labels.get(LOGIN_LABEL, "")).partition("@")[2]

@@ -20,7 +20,6 @@ from nodeagent.core.json_text import nested_object
 from nodeagent.laptop.deploy.complete.images import VOLUMES_LABEL
 from nodeagent.laptop.deploy.observe import Observation
 from nodeagent.laptop.deploy.on_node import ObjectRequest
-from nodeagent.laptop.deploy.plan import fields
 from nodeagent.laptop.deploy.plan.object_plan import FileId, used_files
 from nodeagent.laptop.deploy.plan.plan import Plan
 from nodeagent.laptop.deploy.plan.service_plan import LOGIN_LABEL, ServiceChange, with_network_names
@@ -34,7 +33,7 @@ from nodeagent.machine.swarm.services import (
     SwarmService,
     with_constraints,
 )
-from nodeagent.shared import jobs
+from nodeagent.shared import jobs, service_fields
 from nodeagent.shared.backups import holds
 from nodeagent.shared.records.release_records import (
     RELEASE_LABEL,
@@ -280,10 +279,10 @@ class History:
         return requests
 
 
-def _changes(old: JsonObject, new: JsonObject) -> list[fields.Difference]:
-    found = [each for each in fields.differences(old, new) if IMAGE_LABEL not in each.name]
+def _changes(old: JsonObject, new: JsonObject) -> list[service_fields.Difference]:
+    found = [each for each in service_fields.differences(old, new) if IMAGE_LABEL not in each.name]
     if old.get("Mode", {}).keys() != new.get("Mode", {}).keys():
-        found.insert(0, fields.Difference("mode", "task", "changed"))
+        found.insert(0, service_fields.Difference("mode", "task", "changed"))
     return found
 
 
@@ -360,7 +359,7 @@ def _has_definition(present: SwarmService, stored: SwarmService, seen: Observati
     """The placement is left out, because it depends on the cluster."""
     is_converted = stored.is_swarm_job and not present.is_swarm_job
     wanted = jobs.as_service(stored) if is_converted else stored.spec
-    found = fields.differences(with_network_names(present.spec, seen), wanted)
+    found = service_fields.differences(with_network_names(present.spec, seen), wanted)
     return not any(
         each.part in ("task", "endpoint")
         or (each.name.startswith("deploy.labels") and each.name.split()[1] not in _OUR_LABELS)

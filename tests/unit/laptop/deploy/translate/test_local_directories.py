@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from nodeagent.laptop.deploy.build.directories import CHUNK_BYTES
-from nodeagent.laptop.deploy.plan.fields import differences
 from nodeagent.machine.image_store.references import directory_digest
+from nodeagent.shared.service_fields import differences
 from tests.unit.laptop.deploy.build.test_directories import unpack
 from tests.unit.laptop.deploy.translate.projects import field, problems, specs, track, web, write
 
