@@ -176,6 +176,8 @@ def _selection(arguments: argparse.Namespace) -> Selection:
 
 def _read_project(arguments: argparse.Namespace) -> Project:
     from nodeagent.laptop.deploy.read.files import read_project
+    from nodeagent.laptop.directory.directory import ClusterDirectory
+    from nodeagent.machine.linux.files import LocalFiles
 
     project = read_project(
         arguments.files,
@@ -184,7 +186,8 @@ def _read_project(arguments: argparse.Namespace) -> Project:
         profiles=arguments.profile,
         env_files=arguments.env_file,
     )
-    return project.scaled(dict(arguments.scale))
+    has_filter = ClusterDirectory(arguments.directory, LocalFiles()).has_port_filter()
+    return replace(project, has_port_filter=has_filter).scaled(dict(arguments.scale))
 
 
 def _ignore_secret_files(project: Project, files: Files, say: Say) -> None:

@@ -408,8 +408,8 @@ def _diagnose_cluster(arguments: argparse.Namespace, cluster: RemoteCluster) -> 
     return verdict.outcome
 
 
-def explain_service(cluster: RemoteCluster, word: str) -> None:
-    """Print the faults of a service or stack that a command has given up on, if any are found."""
+def explain_service(cluster: RemoteCluster, word: str) -> str:
+    """Print and return the faults of a service or stack that a command has given up on."""
     from nodeagent.laptop import diagnose
 
     began = cluster.clock.monotonic()
@@ -417,10 +417,12 @@ def explain_service(cluster: RemoteCluster, word: str) -> None:
     took_s = cluster.clock.monotonic() - began
     reports = diagnose.with_servers_advice(cluster, reports, word)
     verdict = diagnose.judge_cluster_service(diagnose.without_waiting(reports), word)
-    if verdict.outcome in ("fail", "warn"):
-        command = shell_command("nodeagent", "diagnose", cluster.directory.path, word)
-        text = diagnose.as_text(verdict, _terminal(), took_s, is_all=False, command=command)
-        sys.stdout.write(text)
+    if verdict.outcome not in ("fail", "warn"):
+        return ""
+    command = shell_command("nodeagent", "diagnose", cluster.directory.path, word)
+    text = diagnose.as_text(verdict, _terminal(), took_s, is_all=False, command=command)
+    sys.stdout.write(text)
+    return text
 
 
 def _diagnose_node(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import sys
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -70,6 +71,10 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         tables = _usage_tables(overview, usage) if usage else _tables(overview)
         print("\n\n".join("\n".join(table) for table in tables))
+        for stack in overview.mixed_stacks:
+            say(advise(f"\nThe {stack!s}. Deploy it again to finish that release."))
+            if command := stack.rollback_command(str(directory)):
+                say(advise(f"To return to release {stack.last_up} instead:", command))
         if failing := [each.name for each in overview.services if _needs_diagnosis(each)]:
             diagnose = shell_command("nodeagent", "diagnose", directory, failing[0])
             say(advise("\nTo see why, run:", diagnose))
@@ -85,9 +90,12 @@ def _needs_diagnosis(service: ServiceRow) -> bool:
 
 
 def _tables(overview: Overview) -> Iterator[list[str]]:
-    yield _table(SERVICE_TITLES, [_service_row(each, overview.now) for each in overview.services])
+    rows = [_service_row(each, overview.now) for each in overview.services]
+    has_restarts = any(each.restarts for each in overview.services)
+    yield _table(SERVICE_TITLES, rows, optional=["AGE"] if has_restarts else ["RESTARTS", "AGE"])
     if overview.tasks:
-        yield _table(TASK_TITLES, [_task_row(each, overview.now) for each in overview.tasks])
+        rows = [_task_row(each, overview.now) for each in overview.tasks]
+        yield _table(TASK_TITLES, rows, optional=["IMAGE"] * (not overview.mixed_stacks))
     if overview.volumes:
         yield _table(VOLUME_TITLES, [_volume_row(each, overview) for each in overview.volumes])
 
@@ -103,8 +111,17 @@ def _usage_tables(overview: Overview, usage: Usage) -> list[list[str]]:
     return [_table(titles, rows) for titles, rows in tables if rows]
 
 
-def _table(titles: Sequence[str], rows: Sequence[Row]) -> list[str]:
+def _table(titles: Sequence[str], rows: Sequence[Row], optional: Sequence[str] = ()) -> list[str]:
+    """On a terminal, the `optional` columns are left out in turn while a row needs two lines."""
     cells = [[one_line(cell) or "-" for cell in row] for row, _ in rows]
+    if (
+        optional
+        and sys.stdout.isatty()
+        and len(table_lines(titles, cells, columns())) > len(rows) + 1
+    ):
+        at = titles.index(optional[0])
+        rows = [([*row[:at], *row[at + 1 :]], remark) for row, remark in rows]
+        return _table([*titles[:at], *titles[at + 1 :]], rows, optional[1:])
     return table_lines(titles, cells, columns(), notes=[remark for _, remark in rows])
 
 

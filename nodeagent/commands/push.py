@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import seconds
-from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster, refuse_options
 from nodeagent.commands.file_arguments import release_finder
 from nodeagent.commands.parser import add_command
 from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S
@@ -28,6 +28,8 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--upgrade", action="store_true", help=about)
     about = "install this release file on all nodes, even if it is older"
     parser.add_argument("--program", type=Path, metavar="FILE", help=about)
+    about = "first add this port, such as 8080 or 53/udp, to ports.public; can be repeated"
+    parser.add_argument("--public", action="append", default=[], metavar="PORT", help=about)
     about = "overwrite settings that were edited directly on a node"
     parser.add_argument("--overwrite", action="store_true", help=about)
     about = "skip a node that is down; can be repeated"
@@ -43,7 +45,13 @@ def add_to(commands: Any) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Return 0 when all nodes have their settings; raises RefusedError if the push has stopped."""
+    if arguments.public:
+        refuse_options({"--plan": arguments.plan}, "cannot be combined with --public")
     cluster = open_cluster(arguments.directory, needs_all=not arguments.without)
+    if arguments.public:
+        from nodeagent.laptop.protection import make_public
+
+        make_public(cluster.directory, arguments.public, cluster.say)
 
     from nodeagent.laptop.push import push
 

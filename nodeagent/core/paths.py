@@ -22,6 +22,7 @@ SECRETS = Path("/etc/nodeagent/secrets.json")
 DISKS = Path("/etc/nodeagent/disks.json")  # the agent records the disks of STATE and data-root
 # Written by the agent: the firewall rules for published ports, see agent/features/ports.py.
 PORTS = Path("/etc/nodeagent/ports")
+PORTS_RULES = PORTS / "rules.nft"
 NFT = Path("/usr/sbin/nft")
 # Written by the agent: the tunnel for overlay networks, see agent/features/encryption.py.
 WIREGUARD = Path("/etc/nodeagent/wireguard")

@@ -33,7 +33,7 @@ from nodeagent.diagnose.network import (
     routes,
     rules,
 )
-from nodeagent.diagnose.services import connections, serving, spread, tasks
+from nodeagent.diagnose.services import connections, serving, spread, stacks, tasks
 from nodeagent.diagnose.swarm import classic as classic_swarm
 from nodeagent.diagnose.swarm import data, membership, nodes, overlay, vanished
 from nodeagent.diagnose.units import facts as units_facts
@@ -145,6 +145,8 @@ SOURCES: tuple[FactSource[Any], ...] = (
     aside.OUT_OF_SERVICE,
     *tasks.SOURCES,
     spread.UNSPREAD,
+    stacks.MIXED,
+    stacks.EXPOSED,
     *connections.SOURCES,
 )
 
@@ -247,6 +249,7 @@ CHECKS: tuple[Check, ...] = (
     *use_containers.CHECKS,
     *tasks.CHECKS,
     *spread.CHECKS,
+    *stacks.CHECKS,
     *use_ports.CHECKS,
     *use_packages.CHECKS,
     *aside.CHECKS,

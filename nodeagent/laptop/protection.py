@@ -1,30 +1,37 @@
-"""The secure defaults of a cluster: its own ports are closed, and public traffic is encrypted.
+"""The secure defaults of a cluster: few ports are open, and public traffic is encrypted.
 
-On a node, an omitted `ports.cluster` or `network.encryption` means open and off, so that an upgrade
-does not change a running cluster. `bootstrap`, `restore` and `user-data` therefore write both
-settings. Where a default is impossible they refuse, until the user has turned it off explicitly.
+On a node, an omitted `ports.cluster`, `ports.public` or `network.encryption` means open and off, so
+that an upgrade does not change a running cluster. `bootstrap`, `restore` and `user-data` therefore
+write them. Where a default is impossible they refuse, until the user has turned it off explicitly.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Literal
 
-from nodeagent.core.errors import RefusedError
-from nodeagent.spec import value_types
+from nodeagent.core.advice import Say
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import RefusedError, UsageError
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.shared.port_filter import DEFAULT_PUBLIC
+from nodeagent.spec import editing, value_types
 from nodeagent.spec.address import IPV4, is_public
-from nodeagent.spec.keys import Cluster
+from nodeagent.spec.keys import PORTS, Cluster
 from nodeagent.spec.spec import why_cannot_close_ports, why_cannot_encrypt
+
+_PUBLIC_KEY = ("ports", "public")
 
 
 def for_user_data(cluster: Cluster, former: Cluster | None, location: str) -> Cluster:
-    """Return a cluster file with both defaults; raises RefusedError, naming `location`.
+    """Return a cluster file with the defaults; raises RefusedError, naming `location`.
 
     `former` is the spec in the cluster's backup or earlier user-data; None for a new cluster. The
     machines do not exist yet, so their addresses count as public unless the file shows otherwise.
     """
     if former is None:
-        cluster = with_closed_ports(cluster, location)
+        cluster = with_public_ports(with_closed_ports(cluster, location))
     else:
         cluster = with_former_settings(cluster, former)
     scope = _address_scope(cluster)
@@ -44,7 +51,9 @@ def with_cluster_ports(cluster: Cluster, setting: Literal["open", "closed"] | No
 
 
 def with_former_settings(cluster: Cluster, former: Cluster) -> Cluster:
-    """Fill in both settings, where omitted, from the cluster's backup or earlier user-data."""
+    """Fill in these settings, where omitted, from the cluster's backup or earlier user-data."""
+    if cluster.ports.public is None and former.ports.public is not None:
+        cluster = replace(cluster, ports=replace(former.ports, cluster=cluster.ports.cluster))
     if cluster.network.encryption is None and former.network.encryption is not None:
         cluster = replace(cluster, network=former.network)
     return with_cluster_ports(cluster, cluster.ports.cluster or former.ports.cluster)
@@ -60,6 +69,30 @@ def with_closed_ports(cluster: Cluster, location: str) -> Cluster:
             f"and set ports.cluster to open in {location}"
         )
     return with_cluster_ports(cluster, "closed")
+
+
+def with_public_ports(cluster: Cluster) -> Cluster:
+    """Filter a new cluster's published ports, unless its owner has a firewall or has chosen."""
+    if cluster.ports.public is not None or not cluster.ports.is_cluster_closed:
+        return cluster
+    return replace(cluster, ports=replace(cluster.ports, public=DEFAULT_PUBLIC))
+
+
+def make_public(directory: ClusterDirectory, ports: Sequence[str], say: Say) -> None:
+    """Add ports to `ports.public` in cluster.yaml, which begins as that of a new cluster.
+
+    Raises UsageError for a wrong port, and SpecError for a wrong file.
+    """
+    for wrong in (each for each in ports if PORTS.error_hint([each]) is not None):
+        raise UsageError(one_line(f"--public: write a port such as 8080 or 53/udp, not {wrong}"))
+    file = directory.cluster_yaml()
+    cluster = file.parse({})
+    earlier = DEFAULT_PUBLIC if cluster.ports.public is None else cluster.ports.public
+    public = tuple(dict.fromkeys([*earlier, *ports]))
+    if public != cluster.ports.public:
+        cluster = replace(cluster, ports=replace(cluster.ports, public=public))
+        directory.write_cluster_yaml(editing.with_settings(file.text, cluster, [_PUBLIC_KEY]))
+        say(one_line(f"{file.path}: ports.public is now [{', '.join(public)}]"))
 
 
 def with_encryption(cluster: Cluster, location: str) -> Cluster:

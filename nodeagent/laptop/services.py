@@ -46,11 +46,13 @@ def find_manager(cluster: RemoteCluster, *about: str) -> tuple[Target, SwarmList
     return server, listing
 
 
-def ask_manager(cluster: RemoteCluster, *about: str) -> tuple[Target, SwarmListing, float]:
+def ask_manager(
+    cluster: RemoteCluster, *about: str, has_releases: bool = False
+) -> tuple[Target, SwarmListing, float]:
     """Like `find_manager`, and also return the time on that server."""
 
     def ask(server: Target) -> tuple[SwarmListing, float]:
-        report = read_swarm(cluster, server, *about)
+        report = read_swarm(cluster, server, *about, has_releases=has_releases)
         if report.is_classic:
             raise RefusedError("this command needs services, which a classic Swarm does not have")
         return _listing_in(report, server)

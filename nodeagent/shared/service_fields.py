@@ -2,7 +2,7 @@
 
 Specs that mean the same are equal here, although the Swarm would restart tasks for them: a default
 may be left out, and most lists may have any order. A field that this module does not know is
-compared too, under the Engine's name for it.
+compared too, under the Engine's name for it. The settings that `deploy` has added are not.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from nodeagent.core.quantities import MIB
 from nodeagent.machine.image_store.references import directory_digest
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SECRETS_DIRECTORY, FileReference, short_image
+from nodeagent.shared.added_settings import without_added
 
 #: A change of `task` or `endpoint` restarts tasks; one of `placement` those that no longer meet it.
 Part = Literal["task", "placement", "endpoint", "service"]
@@ -209,7 +210,8 @@ class Difference:
 
 def differences(before: JsonObject, after: JsonObject) -> list[Difference]:
     """Compare two specs that refer to their networks in the same way, by name or by id."""
-    old, new = dict(_fields(before, "")), dict(_fields(after, ""))
+    old = dict(_fields(without_added(before, unless_in=without_added(after)), ""))
+    new = dict(_fields(without_added(after, unless_in=without_added(before)), ""))
     changed = [field for field in {**new, **old} if old.get(field) != new.get(field)]
     order = list(_RULES)
     changed.sort(key=lambda field: (order.index(field[0]) if field[0] in _RULES else -1, field))

@@ -1,7 +1,7 @@
 """Decides whether a service is up, for the commands, `diagnose` and rolling updates alike.
 
 A service is up when its update has finished, and the same tasks of its current spec have been
-running for `STABLE_S`. The Swarm reports a task as running only after its health check has passed,
+running for `stable_s`. The Swarm reports a task as running only after its health check has passed,
 and replaces the task when the check fails. A job is never up: it has a result instead.
 
 A slot is the history of one replica, the oldest task first: see `SwarmListing.slots_of`.
@@ -22,10 +22,12 @@ from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints, parse_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.shared.added_settings import HEALTH_CHECK
 from nodeagent.shared.records.job_records import JobResult
 from nodeagent.shared.swarm_listing import SwarmListing
 
-STABLE_S = 10.0  # twice as long as the Swarm monitors an updated task by default
+STABLE_AFTER_CHECK_S = 5.0  # as long as the Swarm monitors an updated task by default
+STABLE_S = 10.0  # without a health check, the program may still be starting
 MAX_CRASH_LIFETIME_S = 120.0  # a task that failed sooner must be outlived by the next one
 LONG_RUN_S = 900.0  # a task that ran for this long was not part of a crash loop
 LOOP_LENGTH = 3  # consecutive failures that make a crash loop even while a task is running
@@ -34,6 +36,7 @@ SHORT_RUN_S = 15.0  # a program that exits with 0 any sooner may have gone into 
 MAX_SKEW_S = 10.0  # a timestamp that is further in the future says nothing about an age
 POLL_S = 1.0
 _MARGIN_S = 0.001  # for the rounding of ages
+_COMPLETION_S = 0.1  # for the Swarm to record that an update has completed
 
 Slot = Sequence[SwarmTask]
 JobState = Literal["running", "succeeded", "failed"]
@@ -127,10 +130,31 @@ def state_of(swarm: SwarmListing, service: SwarmService, ages: Ages) -> ServiceS
         ended = unresolved_failures(swarm, service, slot, ages)
         if ended and not works_in_batches(service, ended):
             return ServiceState(service.name, "starting", _describe(ended[0]))
+    if service.is_paused and _has_earlier_tasks(swarm, service):
+        return ServiceState(service.name, "failing", "its update is paused")
     for task in (task for slot in running for task in _running_tasks(swarm, slot)):
-        if _stable_for(swarm, task, ages) < STABLE_S:
+        if _stable_for(swarm, task, ages) < stable_s(service):
             return ServiceState(service.name, "settling", "its tasks have only just started")
     return ServiceState(service.name, "up")
+
+
+def stable_s(service: SwarmService) -> float:
+    """Return how long a service's tasks have to run until it is up."""
+    least_s = STABLE_AFTER_CHECK_S if service.template.has_health_check else STABLE_S
+    return max(least_s, service.update_monitor_s)
+
+
+def is_monitored(service: SwarmService, tasks: Sequence[SwarmTask]) -> bool:
+    """Whether an update has replaced all tasks, and now only watches the last one for a failure."""
+    wanted = [task for task in tasks if task.is_wanted]
+    is_complete = service.update_state == "updating" and len(wanted) >= max(service.replicas, 1)
+    return is_complete and all(task.is_running and service.is_current(task) for task in wanted)
+
+
+def _has_earlier_tasks(swarm: SwarmListing, service: SwarmService) -> bool:
+    """With `start-first`, a paused update leaves the old task beside a new one that recovers."""
+    templates = [task.template for task in swarm.tasks_of(service) if swarm.is_running(task)]
+    return not all(each.is_same_as(service.template, but_for="Placement") for each in templates)
 
 
 def _stable_for(swarm: SwarmListing, task: SwarmTask, ages: Ages) -> float:
@@ -254,7 +278,7 @@ def job_result(job: SwarmService, tasks: Sequence[SwarmTask]) -> tuple[JobState,
 
 def is_server(service: SwarmService) -> bool:
     """Whether a service's spec shows that it has clients: by a port or a health check."""
-    check = service.template.health_check
+    check = SwarmService.with_spec(HEALTH_CHECK.remove(service.spec)).template.health_check
     return bool(service.ports) or (bool(check) and check.test != ["NONE"])
 
 
@@ -414,10 +438,15 @@ def watch(
 
 def _time_to_settle(swarm: SwarmListing, states: Mapping[str, ServiceState], ages: Ages) -> float:
     """Return the seconds until all settling services are up, if nothing happens; 0 for none."""
-    settling = [each for each in swarm.services if each.id in states]
-    settling = [each for each in settling if states[each.id].state == "settling"]
-    tasks = [task for service in settling for task in swarm.running_tasks(service)]
-    return max((STABLE_S - _stable_for(swarm, task, ages) + _MARGIN_S for task in tasks), default=0)
+    times_s = [0.0]
+    for service in (each for each in swarm.services if each.id in states):
+        is_updated = service.is_updating and is_monitored(service, swarm.all_tasks_of(service))
+        if is_updated or states[service.id].state == "settling":
+            until_s = stable_s(service) + (_COMPLETION_S if is_updated else _MARGIN_S)
+            times_s += [
+                until_s - _stable_for(swarm, it, ages) for it in swarm.running_tasks(service)
+            ]
+    return max(times_s)
 
 
 def wait_until_up(

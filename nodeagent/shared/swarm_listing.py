@@ -26,6 +26,7 @@ class SwarmListing:
     tasks: Sequence[SwarmTask]
     nodes: Sequence[SwarmNode]
     networks: Sequence[JsonObject] = ()  # `read` leaves them out
+    releases: Sequence[JsonObject] = ()  # the stacks' stored ones; likewise
 
     def __post_init__(self) -> None:
         """Mark the nodes that share a name, as a rebuilt machine does with its former entry."""

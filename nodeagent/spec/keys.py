@@ -503,8 +503,9 @@ class Ports:
     public: tuple[str, ...] | None = spec_key(
         PORTS,
         "the published ports that anyone can reach. All other published ports accept "
-        "connections only from the cluster's machines and from `networks`. If omitted, all "
-        "published ports are public",
+        "connections only from the cluster's machines and from `networks`. If it is omitted, "
+        "`bootstrap` and `user-data` write `[80, 443]` for a new cluster whose own ports are "
+        "closed, and on a running node all published ports are public",
         None,
     )
     networks: tuple[str, ...] = spec_key(

@@ -3,7 +3,7 @@
 `nodeagent-ports.service` loads the nftables tables before the Engine starts, without the agent.
 Depending on the spec, the rules:
 
-- filter published ports (`ports.public`);
+- filter published ports (`ports.public`), and keep those on loopback that a file binds to it;
 - close the cluster's own ports to all machines except Consul's members and those that have knocked
   with the gossip key (`ports.cluster: closed`);
 - record who sends VXLAN through the WireGuard tunnel (wireguard.py), and drop VXLAN from outside
@@ -21,7 +21,7 @@ import ipaddress
 import logging
 import re
 import threading
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib import resources
 from pathlib import Path
@@ -48,6 +48,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.fixes import restarts
+from nodeagent.shared.port_filter import LOOPBACK_PREFIX, PortFilter, parse_ports
 from nodeagent.shared.records.backup_records import RestoreRecord
 from nodeagent.shared.records.encryption_records import TunnelSettings
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -59,7 +60,7 @@ from nodeagent.spec.spec import NodeSpec, Spec
 
 log = logging.getLogger(__name__)
 
-RULES = paths.PORTS / "rules.nft"
+RULES = paths.PORTS_RULES
 
 _SCRIPT = paths.PORTS / "tables.sh"
 _UNIT = paths.UNITS / paths.PORTS_UNIT
@@ -102,6 +103,7 @@ class PortsState:
     has_nft: bool = True
     interface: str = ""  # with the cluster address
     nodes: frozenset[str] = frozenset()  # the cluster's addresses
+    loopback: tuple[str, ...] = ()  # the published ports that answer only on 127.0.0.1
     other_bridges: tuple[str, ...] = ()  # named like the Engine's, but leading to other machines
     senders: AllowedSenders | None = None  # only if the cluster's ports are closed
     tunnel: TunnelSettings | None = None
@@ -120,7 +122,8 @@ def observe(spec: NodeSpec, host: Host) -> PortsState | None:
         return None
     files = {path: host.files.read(path) for path in (*_SOURCES, RULES)}
     unit, journal = units.observe_unit(paths.PORTS_UNIT, host)
-    if not has_rules:
+    loopback = _loopback_ports(spec, host, files[RULES] or "")
+    if not (has_rules or loopback):
         return PortsState(files, pending_restart, unit)
     interfaces = host.network.interfaces()
     names = {interface.name for interface in interfaces} | set(host.network.uplinks())
@@ -133,6 +136,7 @@ def observe(spec: NodeSpec, host: Host) -> PortsState | None:
         has_nft=host.files.exists(paths.NFT),
         interface=interface_with_address(node_address(spec, host), interfaces),
         nodes=_node_addresses(host, files[RULES] or ""),
+        loopback=loopback,
         other_bridges=tuple(sorted(filter(re.compile(r"br-(?![0-9a-f]{12}$)").match, names))),
         senders=observe_senders(spec, host) if spec.ports.is_cluster_closed else None,
         tunnel=tunnel,
@@ -140,7 +144,7 @@ def observe(spec: NodeSpec, host: Host) -> PortsState | None:
 
 
 def diff(spec: NodeSpec, state: PortsState | None) -> Plan:
-    if state is None or not (needs_rules(spec) or state.tunnel):
+    if state is None or not (needs_rules(spec) or state.tunnel or state.loopback):
         return undo(spec, state)
     if not state.has_nft:
         key = "ports.cluster" if spec.ports.public is None else "ports.public"
@@ -211,8 +215,9 @@ def _static_files() -> dict[Path, str]:
 
 def _rules_file(spec: NodeSpec, state: PortsState) -> str:
     text = "# Written by nodeagent, from `ports` in the spec.\n"
-    if spec.ports.public is not None:
-        text += published_port_rules(spec.ports, state.interface, state.nodes, state.other_bridges)
+    if spec.ports.public is not None or state.loopback:
+        bridges, loopback = state.other_bridges, state.loopback
+        text += published_port_rules(spec.ports, state.interface, state.nodes, bridges, loopback)
     if state.senders is not None:
         text += "".join(f"{line}\n" for line in _cluster_port_rules(spec, state.senders))
     if spec.is_isolated:
@@ -244,8 +249,26 @@ def _node_addresses(host: Host, rules: str) -> frozenset[str]:
     return frozenset(filter(IPV4.fullmatch, addresses))
 
 
+def _loopback_ports(spec: NodeSpec, host: Host, rules: str) -> tuple[str, ...]:
+    """Return the managers' list; while Consul has no leader, that in `rules`.
+
+    These ports stay closed if the filter is turned off later.
+    """
+    known = PortFilter.parse(rules).loopback or ()
+    if spec.ports.public is not None or known:
+        key = KvKeys(spec.key_prefix).loopback_ports
+        with contextlib.suppress(HostError):
+            if host.consul.leader():
+                return parse_ports(host.consul.get(key).get(key, ABSENT).value)
+    return known
+
+
 def published_port_rules(
-    ports: Ports, interface: str, nodes: Collection[str], other_bridges: Iterable[str]
+    ports: Ports,
+    interface: str,
+    nodes: Collection[str],
+    other_bridges: Iterable[str],
+    loopback: Sequence[str] = (),
 ) -> str:
     """Return the chains for published ports; data/ports/tables.sh adds the rule for docker-proxy.
 
@@ -265,10 +288,9 @@ def published_port_rules(
     except_other_bridges = f" iifname != {_nft_set(names)}" if names else ""
     trusted += [f"iifname {_BRIDGES} accept", f'iifname "br-*"{except_other_bridges} accept']
     public = []
-    for entry in ports.public or ():
-        numbers, _, protocol = entry.partition("/")
-        for each in (protocol,) if protocol else ("tcp", "udp"):
-            public.append(f"meta l4proto {each} ct original proto-dst {numbers} accept")
+    for entry in ("1-65535",) if ports.public is None else ports.public:
+        public += _port_rules(entry, "accept")
+    private = [rule for entry in loopback for rule in _port_rules(entry, "drop")]
     swarm_ports = (
         port_numbers.SWARM_MANAGER_PORT,
         port_numbers.VXLAN_PORT,
@@ -277,7 +299,7 @@ def published_port_rules(
     accept_established = "ct state established,related accept"
     chains = {
         "trusted": trusted,
-        "published": ["jump trusted", *public, "drop"],
+        "published": [*private, "jump trusted", *public, "drop"],
         "unpublished": ["jump trusted", "drop"],
         "forward": [
             "type filter hook forward priority -10",
@@ -293,10 +315,16 @@ def published_port_rules(
             f"meta l4proto {{ tcp, udp }} th dport {_nft_set(map(str, swarm_ports))} accept",
         ],
     }
-    lines = [" ".join((_NODES_PREFIX, *sorted(nodes)))]
+    lines = [" ".join((_NODES_PREFIX, *sorted(nodes))), " ".join((LOOPBACK_PREFIX, *loopback))]
     for name, chain in chains.items():
         lines += [f"chain {name} {{", *(f"    {rule}" for rule in chain), "}"]
     return "\n".join(lines) + "\n"
+
+
+def _port_rules(entry: str, verdict: str) -> list[str]:
+    numbers, _, protocol = entry.partition("/")
+    protocols = (protocol,) if protocol else ("tcp", "udp")
+    return [f"meta l4proto {each} ct original proto-dst {numbers} {verdict}" for each in protocols]
 
 
 def _nft_set(elements: Iterable[str]) -> str:

@@ -18,6 +18,7 @@ from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask
 from nodeagent.shared.backups.backup_volumes import is_source_of
 from nodeagent.shared.jobs import has_done_its_work
+from nodeagent.shared.mixed_releases import MixedStack, find_mixed
 from nodeagent.shared.records.job_records import JobResult
 from nodeagent.shared.records.kv_keys import keys_of, records_below
 from nodeagent.shared.records.volume_records import RepositoryRecord
@@ -43,7 +44,7 @@ class ServiceRow:
     name: str
     stack: str
     is_job: bool
-    state: str  # that of a `ServiceState`, or a `JobState`
+    state: str  # that of a `ServiceState`, a `JobState`, or `mixed`
     reason: str
     running: int
     completed: int  # of a job's last run
@@ -91,11 +92,12 @@ class Overview:
     tasks: Sequence[TaskRow] = ()
     volumes: Sequence[VolumeRow] = ()
     volumes_error: str = ""  # why their records could not be read
+    mixed_stacks: Sequence[MixedStack] = ()
 
 
 def read_overview(cluster: RemoteCluster, word: str | None) -> Overview:
     """List all services with one request, or what this name means with a second one."""
-    listing = ask_manager(cluster, *filter(None, [word]))
+    listing = ask_manager(cluster, *filter(None, [word]), has_releases=True)
     return overview_of(cluster, word, *listing, has_volumes=word is not None)
 
 
@@ -112,7 +114,10 @@ def overview_of(
     ages = Ages(now)
     selection = Selection(swarm.services) if word is None else select(swarm, word)
     services = sorted(selection.services, key=lambda each: each.name)
-    overview = Overview(now=now, services=[_service_row(swarm, each, ages) for each in services])
+    stacks = {each.stack for each in services}
+    mixed = [each for each in find_mixed(swarm, swarm.releases) if each.name in stacks]
+    rows = [_with_release(_service_row(swarm, each, ages), mixed) for each in services]
+    overview = Overview(now=now, services=rows, mixed_stacks=mixed)
     if word is not None:
         tasks = [row for each in services for row in _task_rows(swarm, selection, each, ages)]
         overview = replace(overview, tasks=tasks)
@@ -165,6 +170,14 @@ def _service_row(swarm: SwarmListing, service: SwarmService, ages: Ages) -> Serv
     )
     if result := JobResult.of(service):
         return replace(row, completed=result.completed, wanted=result.wanted, nodes=result.nodes)
+    return row
+
+
+def _with_release(row: ServiceRow, mixed: Sequence[MixedStack]) -> ServiceRow:
+    """A service that runs another release than the rest of its stack is not up."""
+    for stack in (each for each in mixed if row.name in each.strays and row.state == "up"):
+        numbers = " and ".join(map(str, stack.services[row.name]))
+        return replace(row, state="mixed", reason=f"it runs release {numbers}")
     return row
 
 

@@ -47,7 +47,7 @@ class Usage:
 
 def read_usage(cluster: RemoteCluster, word: str | None) -> tuple[Overview, Usage]:
     """Return what `ps` lists, with all of its volumes, and measure the nodes meanwhile."""
-    server, swarm, now = ask_manager(cluster, *filter(None, [word]))
+    server, swarm, now = ask_manager(cluster, *filter(None, [word]), has_releases=True)
     with ThreadPoolExecutor(1) as pool:
         reading = pool.submit(overview_of, cluster, word, server, swarm, now, has_volumes=True)
         measured = _measure_nodes(cluster, swarm)

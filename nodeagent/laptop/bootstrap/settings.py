@@ -60,6 +60,8 @@ class NewClusterSettings:
             if may_be_open and cluster.ports.cluster is None:
                 cluster = protection.with_cluster_ports(cluster, "open")
             cluster = protection.with_closed_ports(cluster, location)
+        if self.source is None:
+            cluster = protection.with_public_ports(cluster)
         if any(is_public(target.address) for target in targets):
             cluster = protection.with_encryption(cluster, location)
         if self.source is None and "network.fit_mtu" not in cluster_yaml.dotted_keys:

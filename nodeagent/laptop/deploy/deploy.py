@@ -7,18 +7,18 @@ It plans under the lock, so that no other command changes what it has checked.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 from nodeagent.core.advice import Fix, Line, Say
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
 from nodeagent.laptop.deploy.apply.apply import Applier
-from nodeagent.laptop.deploy.apply.handover import TimedOut
+from nodeagent.laptop.deploy.apply.failure import Failure
 from nodeagent.laptop.deploy.apply.locked_changes import LockedChanges, locked
 from nodeagent.laptop.deploy.apply.retirement import Retirement
 from nodeagent.laptop.deploy.complete.completion import complete
@@ -28,13 +28,15 @@ from nodeagent.laptop.deploy.data.volume_plan import StackVolumePlanner
 from nodeagent.laptop.deploy.observe import Observation, involves_data, may_be_unchanged, observe
 from nodeagent.laptop.deploy.on_node import RegistryAnswer
 from nodeagent.laptop.deploy.plan.plan import Plan, make_plan, volume_refusals
-from nodeagent.laptop.deploy.plan.plan_output import decisions, plan_lines
+from nodeagent.laptop.deploy.plan.plan_output import address_lines, decisions, plan_lines
+from nodeagent.laptop.deploy.plan.task_replacement import with_added_settings
 from nodeagent.laptop.deploy.refusal import refusal_error
+from nodeagent.laptop.deploy.releases import rollback
 from nodeagent.laptop.deploy.releases.newer_commit import warn_of_newer_commit
 from nodeagent.laptop.deploy.releases.origin import Origin
-from nodeagent.laptop.deploy.releases.release_recorder import ReleaseRecorder
-from nodeagent.laptop.deploy.releases.releases import FAILED, UP, History, Release
-from nodeagent.laptop.deploy.releases.rollback import refuse_empty_volumes
+from nodeagent.laptop.deploy.releases.release_recorder import ReleaseRecorder, outcome_of
+from nodeagent.laptop.deploy.releases.releases import UP, History, Release
+from nodeagent.laptop.deploy.releases.take_back import TakeBack
 from nodeagent.laptop.deploy.specs import StackSpecs
 from nodeagent.laptop.deploy.target import DeployTarget
 from nodeagent.laptop.directory.directory import ClusterDirectory
@@ -60,7 +62,7 @@ class DeployRequest:
     command: Sequence[str]  # as it was typed, without --plan
     is_pruning: bool
     timeout_s: float  # applies separately to the lock, to tasks that stop, and to the services
-    explain: Callable[[str], None]  # prints what `diagnose` says about a service or a stack
+    explain: Callable[[str], str]  # prints and returns the diagnosis of a service or a stack
     logins: Mapping[str, str] = field(default_factory=dict, repr=False)  # by the registry
     former_name: str = ""  # that the stack has if COMPOSE_PROJECT_NAME is ignored, as in 0.5.0
     switching: Collection[
@@ -116,7 +118,7 @@ class Deployment:
         applier = replace(self._applier(plan, history, changes), say=progress.append)
         if not (recorder.has_nothing_to_store(plan, history) and applier.is_done(swarm, listed_at)):
             return False
-        self._print(plan)
+        self._print(plan, history)
         for line in progress:
             self.say(line)
         self._say_success(plan, plan.seen.swarm)
@@ -196,7 +198,10 @@ class Deployment:
         """Claim the volumes that may get a writer or a record; others can be shared with stacks."""
         labels = Locations(swarm, self._keys, {})
         volumes = set()
-        for service in (each.service for each in stack.services):
+        # If the release is taken back, a pruned service writes to its volumes again.
+        present_services = [each for each in swarm.services if each.stack == stack.name]
+        pruned = [each for each in present_services if each.name not in stack.by_name]
+        for service in (*(e.service for e in stack.services), *pruned * self.request.is_pruning):
             for mount in local_mounts(service):
                 name = mount.data_name
                 is_sole_writer = not (mount.is_read_only or is_concurrent(service))
@@ -249,8 +254,12 @@ class Deployment:
     def _plan(self, stack: StackSpecs, seen: Observation) -> Plan:
         plan = make_plan(stack, seen, self._planner(stack, seen))
         release = self.request.rollback_to
-        if release and (refusals := list(refuse_empty_volumes(release, plan, self.directory))):
+        refusals = (
+            [*rollback.refuse_empty_volumes(release, plan, self.directory)] if release else []
+        )
+        if refusals:
             raise refusal_error(stack.name, refusals)
+        plan = with_added_settings(plan, self._images, self.target)
         if release is None:
             newer = warn_of_newer_commit(plan, self.request.origin, self.request.checkout)
             plan = replace(plan, warnings=[*plan.warnings, *newer])
@@ -272,9 +281,12 @@ class Deployment:
                 ]
             )
 
-    def _print(self, plan: Plan) -> None:
-        for line in plan_lines(plan):
+    def _print(self, plan: Plan, history: History | None = None) -> None:
+        """With the history, leave out the unchanged services and the known notices."""
+        for line in plan_lines(plan, history.has_printed if history else None):
             self.say(line)
+        if history and plan.changes_nothing:
+            self.say("No service changes.")
 
     def _say_conflicts(self, locations: Locations, ending: Sequence[str] = ()) -> None:
         """Report the stack's services that already write to a volume together with another."""
@@ -292,23 +304,24 @@ class Deployment:
     # -- Deploying
 
     def _deploy(self, plan: Plan, confirmed: Plan | None, changes: LockedChanges) -> None:
+        recorder = self._recorder(changes)
+        history = recorder.read()
         if confirmed is None:
-            self._print(plan)
+            self._print(plan, history)
         elif decisions(plan) != decisions(confirmed):
             raise RefusedError(
                 "the stack has changed meanwhile, so nothing was done: run this again"
             )
-        recorder = self._recorder(changes)
-        history = recorder.store(plan, self.request.rollback_to)
+        history = recorder.store(plan, history, self.request.rollback_to)
+        applier = self._applier(plan, history, changes)
         try:
-            after = self._apply(plan, history, changes)
+            after = self._apply(applier, history)
         except RefusedError as error:
-            with contextlib.suppress(HostError):
-                changes.confirm_lock()  # otherwise the history and the advice may have changed
-            recorder.set_result(history, FAILED)
-            raise type(error)([error.advice, *self._next_steps(error, history)]) from None
+            is_rollback = self.request.rollback_to is not None
+            failure = Failure(error, applier, recorder, history, is_rollback)
+            raise failure.end(partial(self._take_back, changes=changes)) from None
         changes.confirm_lock()  # otherwise another command may be replacing this release
-        recorder.set_result(history, UP, after)
+        recorder.set_result(history, UP, outcome_of(plan, history, after))
         self._say_success(plan, after)
 
     def _recorder(self, changes: LockedChanges) -> ReleaseRecorder:
@@ -321,12 +334,14 @@ class Deployment:
         self._say_conflicts(replace(plan.seen.locations, swarm=after))
         for warning in plan.volumes.warnings:  # again, since the progress has filled the screen
             self.say(one_line(warning))
+        for line in address_lines(plan, after, self.target.address_of):
+            self.say(line)
         self.say(Done(f"Stack {self._stack.name} is up."))
 
-    def _apply(self, plan: Plan, history: History, changes: LockedChanges) -> SwarmListing:
-        applier = self._applier(plan, history, changes)
+    def _apply(self, applier: Applier, history: History) -> SwarmListing:
         if self.request.rollback_to:
             # The others are sent or removed, which a changed spec or id would prevent.
+            plan = applier.plan
             left_alone = history.service_names.intersection(plan.stack.inactive_services)
             replace(applier.retirement, names=left_alone).retire_idle(plan.seen.swarm)
         return applier.run()
@@ -344,23 +359,26 @@ class Deployment:
             explain=self.request.explain,
             retirement=Retirement(names, self.target, changes),
             kept_files=history.files,
+            is_taken_back=history.fallback is not None and not self.request.rollback_to,
         )
 
-    def _next_steps(self, error: RefusedError, history: History) -> Iterator[Line]:
-        """Each command names its release, since the history may change before it is typed."""
-        command, current = list(self.request.command), history.current
-        if isinstance(error, TimedOut):
-            yield "To wait longer:"
-            yield Fix(shell_command(*command, "--timeout", f"{2 * self.request.timeout_s:g}"))
-        elif self.request.rollback_to:
-            yield "To try again:"
-            yield Fix(shell_command(*command))
-        if self.request.rollback_to or current is None or current.result == UP:
+    def _take_back(self, take_back: TakeBack, changes: LockedChanges) -> None:
+        """Deploy the earlier release under the same lock, so that no colleague's is undone."""
+        swarm, release = self.target.read_swarm(self._stack.name)[0], take_back.release
+        assert release is not None
+        specs = take_back.specs(swarm)
+        if not specs.services:
             return
-        if previous := history.previous:
-            yield f"To return to release {previous.number}:"
-            words = (history.stack, "--to", str(previous.number))
-            yield Fix(shell_command("nodeagent", "rollback", self.directory.path, *words))
+        request = replace(self.request, stack=specs, rollback_to=release, is_pruning=True)
+        back = replace(self, request=replace(request, switching=(), former_name=""))
+        stack = back._complete(swarm)
+        plan = back._plan(stack, back._observe(stack, swarm))
+        if plan.changes_nothing:
+            return
+        self.say(f"The deployment has failed. Returning to release {release.number}.")
+        for warning in rollback.returned_secrets([it.service for it in stack.services], swarm):
+            self.say(one_line(warning))
+        back._apply(back._applier(plan, take_back.history, changes), take_back.history)
 
 
 def _written_paths(service: SwarmService) -> set[str]:

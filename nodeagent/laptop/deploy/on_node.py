@@ -30,6 +30,7 @@ from nodeagent.machine.docker.engine_requests import (
 from nodeagent.machine.ssh.remote_programs import in_threads, output_of, read_text
 from nodeagent.machine.swarm.services import STACK_LABEL
 from nodeagent.machine.volumes.listings import ListedContainer
+from nodeagent.shared.port_filter import PortFilter
 from nodeagent.shared.records.release_records import RELEASE_LABEL
 
 T = TypeVar("T")
@@ -61,6 +62,7 @@ class EngineFacts:
     ssh_ports: tuple[int, ...] = ()  # on which its sshd listens, if that is known
     consul_offset: int = 0
     subnet_size: int = 24  # the prefix length of a new overlay network
+    port_filter: PortFilter = PortFilter()
 
     @cached_property
     def network_names(self) -> dict[str, str]:
@@ -165,6 +167,7 @@ def engine_facts(network_ids: Sequence[str]) -> EngineFacts:
         ssh_ports=tuple(sorted(ssh_ports)),
         consul_offset=int(read_text(paths.CONSUL_OFFSET_FILE).strip() or 0),
         subnet_size=swarm.get("SubnetSize") or 24,
+        port_filter=PortFilter.parse(read_text(paths.PORTS_RULES)),
     )
 
 

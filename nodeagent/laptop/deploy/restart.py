@@ -1,6 +1,6 @@
 """`restart`: replaces the tasks of running services, and waits until the services are up.
 
-Only the counter `ForceUpdate` changes, which `deploy` neither compares nor stores in a release.
+Only the counter `ForceUpdate` and the order change, which `deploy` neither compares nor stores.
 Unlike `deploy`, it cannot pin a service or name its volumes, so it refuses where that is needed.
 """
 
@@ -23,6 +23,7 @@ from nodeagent.laptop.deploy.complete.images import declared_volumes
 from nodeagent.laptop.deploy.data.switches import lost_by_removal
 from nodeagent.laptop.deploy.data.volume_plan import StackVolumePlanner
 from nodeagent.laptop.deploy.on_node import ServiceRequest
+from nodeagent.laptop.deploy.plan.update_order import Update, choose_orders
 from nodeagent.laptop.deploy.target import DeployTarget
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.docker.data_on_node import ImageRequest
@@ -72,10 +73,12 @@ class Restart:
     clock: Clock
     say: Say
     timeout_s: float  # applies separately to the lock, and to the services
-    explain: Callable[[str], None]  # prints what `diagnose` says about a service or a stack
+    explain: Callable[[str], str]  # prints and returns the diagnosis of a service or a stack
 
     def preview(self, swarm: SwarmListing) -> None:
-        self.say(f"This would restart {_listed(self._plan(swarm))}.")
+        services = self._plan(swarm)
+        self.say(f"This would restart {_listed(services)}.")
+        self._with_orders(services, swarm)
         self.say("Nothing was changed. To restart, leave out --plan.")
 
     def run(self, swarm: SwarmListing) -> None:
@@ -87,7 +90,7 @@ class Restart:
             if not is_claimed or any(map(has_data, services)) > any(map(has_data, claimed)):
                 raise RefusedError("the services have changed meanwhile: run this again")
             self.say(f"Restarting {_listed(services)}.")
-            requests = [_request(service, swarm) for service in services]
+            requests = [_request(each, swarm) for each in self._with_orders(services, swarm)]
             result = changes.send([], requests)
             if result.error:
                 unsent = _listed(services[result.count :])
@@ -133,6 +136,14 @@ class Restart:
                 lines = [f"nothing was restarted, because {obstacle!s}.", *advice]
                 raise RefusedError([*map(printable, lines)])
         return services
+
+    def _with_orders(self, services: Sequence[SwarmService], swarm: SwarmListing) -> list[Update]:
+        """Let servers start first, and say which will be unavailable."""
+        updates = [Update(each, each.spec, declared_volumes(each) or ()) for each in services]
+        updates = choose_orders(updates, swarm, self.target)
+        for update in (each for each in updates if each.outage):
+            self.say(one_line(f"{update.present.name} is {update.outage}."))
+        return updates
 
     def _refuse_data(
         self, services: Sequence[SwarmService], swarm: SwarmListing
@@ -285,10 +296,11 @@ def _may_have_anonymous_data(service: SwarmService) -> bool:
     return bool(anonymous_mounts(service, declared))
 
 
-def _request(service: SwarmService, swarm: SwarmListing) -> ServiceRequest:
+def _request(update: Update, swarm: SwarmListing) -> ServiceRequest:
     """The counter has to differ from that of every task, even after a rollback by the Swarm."""
+    service = update.present
     templates = [service.template, *(task.template for task in swarm.all_tasks_of(service))]
-    spec = with_force_update(service.spec, max(each.force_update for each in templates) + 1)
+    spec = with_force_update(update.spec, max(each.force_update for each in templates) + 1)
     return ServiceRequest(service.name, spec, id=service.id, expected=service.spec)
 
 

@@ -87,6 +87,7 @@ class ServiceSpec:
     #: The sources of its bind mounts with `create_host_path: false`, which must not be created.
     required_paths: Collection[str] = ()
     local_volumes: Sequence[LocalVolume] = ()
+    own_replicas: int | None = None  # in the file, if `--scale` has replaced that number
 
     @cached_property
     def service(self) -> SwarmService:

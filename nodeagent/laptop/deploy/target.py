@@ -148,11 +148,22 @@ class DeployTarget:
         """Like `list_nodes`."""
         return self._read_each(nodes, lambda node: node.call(on_node.taken_ports))
 
+    def listening_tasks(self, nodes: Collection[SwarmNode]) -> dict[str, Sequence[str]]:
+        """Like `list_nodes`."""
+        return self._read_each(nodes, lambda node: node.call(data_on_node.listening_tasks))
+
     def ask_registries(self, logins: Mapping[str, str]) -> Mapping[str, on_node.RegistryAnswer]:
         return self._manager.call(on_node.ask_registries, logins)
 
     def unlisted(self, nodes: Sequence[SwarmNode]) -> list[SwarmNode]:
         return [node for node in nodes if self.cluster.machine_of(node) is None]
+
+    def address_of(self, node: SwarmNode | None) -> str:
+        """Return the address at which this computer reaches a node, or else the manager."""
+        if node is None:
+            return self.server.login_address
+        machine = self.cluster.machine_of(node)
+        return machine.login_address if machine else node.address
 
     def login_ports(self) -> set[int]:
         return {each.login.port for each in self.cluster.machines if each.login.port}

@@ -227,6 +227,10 @@ class ClusterDirectory:
     def has_security_off(self) -> bool:
         return (self.cluster_yaml().content or {}).get("security") in ("off", False)
 
+    def has_port_filter(self) -> bool:
+        ports = (self.cluster_yaml().content or {}).get("ports")
+        return isinstance(ports, dict) and ports.get("public") is not None
+
     def is_rehearsal(self) -> bool:
         return (self.cluster_yaml().content or {}).get("rehearsal") is True
 

@@ -24,6 +24,7 @@ from nodeagent.machine.docker.engine_requests import (
 from nodeagent.machine.docker.socket_owner import OtherEngineError, refuse_other_engine
 from nodeagent.machine.ssh.remote_programs import read_text, start_program
 from nodeagent.machine.swarm.services import STACK_LABEL, SwarmService
+from nodeagent.shared.records.release_records import RELEASES_PATH
 from nodeagent.shared.volumes.sharing import possible_sharers
 
 _PING_TIMEOUT_S = 5
@@ -39,6 +40,7 @@ class ServerView:
     #: In place of its `Spec`, a task has the index of its `Template`; neither if it was shut down.
     tasks: tuple[JsonObject, ...] = ()
     templates: tuple[JsonObject, ...] = ()
+    releases: tuple[JsonObject, ...] = ()  # the stored ones; only from `swarm_with_releases`
     now: float = 0.0  # by the server's clock
     is_classic: bool = False
     other_engine: str = ""  # the error, if a second Engine has taken Docker's socket
@@ -78,7 +80,13 @@ def swarm_listing(about: Sequence[str] = ()) -> ServerView:
             task["Template"] = numbers.setdefault(json.dumps(template), len(numbers))
             if len(numbers) > len(templates):
                 templates.append(template)
-    return ServerView(tuple(nodes), tuple(services), tuple(tasks), tuple(templates), time.time())
+    listed = tuple(nodes), tuple(services), tuple(tasks), tuple(templates)
+    return ServerView(*listed, now=time.time())
+
+
+def swarm_with_releases(about: Sequence[str] = ()) -> ServerView:
+    view = swarm_listing(about)
+    return replace(view, releases=tuple(ask_engine(RELEASES_PATH))) if view.services else view
 
 
 def cluster_state() -> ServerView:

@@ -43,6 +43,7 @@ class SwarmReport(on_node.ServerView):
                 [parse_swarm_service(service) for service in self.services],
                 [self._parse_task(task) for task in self.tasks],
                 [parse_swarm_node(node) for node in self.nodes],
+                releases=self.releases,
             )
         except (LookupError, TypeError) as error:
             raise HostError("list the services of", "the Swarm", "unclear answer") from error
@@ -53,10 +54,13 @@ class SwarmReport(on_node.ServerView):
         return parse_swarm_task(task)
 
 
-def read_swarm(cluster: ShellAccess, server: Target, *about: str) -> SwarmReport:
+def read_swarm(
+    cluster: ShellAccess, server: Target, *about: str, has_releases: bool = False
+) -> SwarmReport:
     """Return all nodes and services; raises HostError.
 
     With names of stacks, services or tasks, it has only the tasks of those, and of the services
     that may share data with them.
     """
-    return SwarmReport(**vars(cluster.shell.node(server).call(on_node.swarm_listing, about)))
+    read = on_node.swarm_with_releases if has_releases else on_node.swarm_listing
+    return SwarmReport(**vars(cluster.shell.node(server).call(read, about)))

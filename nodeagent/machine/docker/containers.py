@@ -7,7 +7,8 @@ would delay its restart by five seconds.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
 from threading import Event
 from typing import Protocol
 
@@ -165,3 +166,12 @@ def _task_slot(labels: Mapping[str, str]) -> str:
     service = labels.get(f"{_SWARM_PREFIX}service.name", "")
     slot, _, _ = task.removeprefix(f"{service}.").partition(".")
     return slot
+
+
+def containers_directories(data_root: Path) -> Sequence[Path]:
+    """Return the directories that have a subdirectory for each container.
+
+    With `userns-remap` the Engine keeps its data below a directory named UID.GID.
+    """
+    possible = [data_root / "containers", *data_root.glob("[0-9]*.[0-9]*/containers")]
+    return [path for path in possible if path.is_dir()]

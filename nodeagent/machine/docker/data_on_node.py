@@ -1,4 +1,4 @@
-"""Reads a node's images, volumes and directories for `deploy`, and prepares them for its services.
+"""Reads a node's images, tasks and data for `deploy`, and prepares the data for its services.
 
 It runs there: see machine/ssh/calls.py.
 """
@@ -14,17 +14,19 @@ import time
 import urllib.parse
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import field, replace
+from pathlib import Path
 from typing import Any, Literal
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_text import JsonObject
+from nodeagent.core.json_text import JsonObject, nested_object
 from nodeagent.machine.docker.engine_requests import (
     EngineRefusal,
     ask_engine,
     ask_engine_or_none,
     connect_to_engine,
 )
+from nodeagent.machine.docker.task_sockets import TaskSockets
 from nodeagent.machine.linux.proc import mounted_at_boot
 from nodeagent.machine.process.subprocesses import run
 from nodeagent.machine.ssh.remote_programs import in_threads, read_text
@@ -53,6 +55,7 @@ class ImageContents:
     filled: tuple[str, ...] = ()  # the service's anonymous volumes at which the image has files
     pulled_as: tuple[str, ...] = ()  # each is `REPOSITORY@DIGEST`
     is_retagged: bool = False  # the request's `compared_service` runs another image here
+    health_check: JsonObject | None = None  # the image's own, or {}; None if no node was asked
 
 
 @frozen_dataclass
@@ -201,7 +204,11 @@ def _contents(details: JsonObject, request: ImageRequest) -> ImageContents:
     volumes = sorted({posixpath.normpath(posixpath.join("/", each)) for each in declared})
     anonymous = set(volumes).difference(request.mounted).union(request.anonymous)
     filled = _filled(details["Id"], anonymous) if anonymous and request.has_data else []
-    return ImageContents(tuple(volumes), tuple(filled), tuple(details.get("RepoDigests") or ()))
+    pulled_as = tuple(details.get("RepoDigests") or ())
+    check = nested_object(details, "Config", "Healthcheck")
+    if check:  # its command is not needed, and may contain a password
+        check = {**check, "Test": (check.get("Test") or [])[:1]}
+    return ImageContents(tuple(volumes), tuple(filled), pulled_as, health_check=check)
 
 
 def _filled(image_id: str, targets: set[str]) -> list[str]:
@@ -228,6 +235,19 @@ def _has_content(directory: str) -> bool:
             if not _PLACEHOLDER.fullmatch(name) and os.lstat(os.path.join(parent, name)).st_size:
                 return True
     return False
+
+
+# -- Tasks
+
+
+def listening_tasks() -> Sequence[str]:
+    """Return the ids of this node's tasks that accept connections from outside their container."""
+    sockets = TaskSockets()
+    return [
+        task.id
+        for task in sockets.tasks(Path(ask_engine("/info")["DockerRootDir"]))
+        if not all(each.address.is_loopback for each in sockets.listeners(task) or ())
+    ]
 
 
 # -- Volumes and directories

@@ -11,9 +11,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nodeagent.core import json_text
-from nodeagent.machine.docker.containers import CONFIG_FILE
+from nodeagent.machine.docker.containers import CONFIG_FILE, containers_directories
 from nodeagent.machine.docker.timestamps import parse_timestamp
-from nodeagent.machine.docker.watcher import containers_directories
 from nodeagent.machine.linux.proc_net import (
     FIRST_EPHEMERAL_PORT,
     LISTENING_STATES,

@@ -26,6 +26,7 @@ from nodeagent.machine.docker.containers import (
     CONFIG_FILE,
     ContainersCallback,
     RunningContainer,
+    containers_directories,
     parse_container,
 )
 from nodeagent.machine.model import JsonObject
@@ -177,15 +178,6 @@ def _apply_health(container: RunningContainer, healthy: frozenset[str]) -> Runni
     if container.id in healthy:
         return replace(container, health="healthy")
     return replace(container, health="unhealthy") if container.health == "healthy" else container
-
-
-def containers_directories(data_root: Path) -> Sequence[Path]:
-    """Return the directories that have a subdirectory for each container.
-
-    With `userns-remap` the Engine keeps its data below a directory named UID.GID.
-    """
-    possible = [data_root / "containers", *data_root.glob("[0-9]*.[0-9]*/containers")]
-    return [path for path in possible if path.is_dir()]
 
 
 class _ContainerFiles:

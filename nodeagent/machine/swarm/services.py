@@ -29,6 +29,7 @@ STACK_LABEL = "com.docker.stack.namespace"
 JOB_LABEL = "nodeagent.job"
 JOB_RESULT_LABEL = "nodeagent.job-result"
 ONE_OFF_LABEL = "nodeagent.one-off"  # of the service in which `exec --new` runs a command
+ADDED_LABEL = "nodeagent.added"  # shared/added_settings.py
 #: The states in which a task holds its node's ports and reservations.
 ON_NODE_STATES = ("assigned", "accepted", "preparing", "ready", "starting", "running")
 
@@ -98,9 +99,14 @@ class HealthCheck(JsonView):
 
     test = texts("Test")  # ["NONE"] turns the image's check off
     start_period_s = seconds("StartPeriod")
+    start_interval_s = seconds("StartInterval")
     interval_s = seconds("Interval")
     timeout_s = seconds("Timeout")
     retries = number("Retries")
+
+    @property
+    def is_on(self) -> bool:
+        return bool(self.test) and self.test[0] != "NONE"
 
 
 class Mount(JsonView):
@@ -198,6 +204,12 @@ class TaskTemplate(JsonView):
     force_update = number("ForceUpdate")  # `docker service update --force` increments it
 
     @property
+    def has_health_check(self) -> bool:
+        """Whether it is known to have one. Only `deploy` records that its image has."""
+        check = self.health_check
+        return check.is_on if check.test else ADDED_LABEL in self.labels
+
+    @property
     def mounted_paths(self) -> list[str]:
         """The paths of a container's mounts, secrets and configs."""
         files = [file.path for file in (*self.secrets, *self.configs)]
@@ -230,6 +242,7 @@ class SwarmService(JsonView):
     template = attribute("Spec.TaskTemplate", TaskTemplate)
     previous_template = attribute("PreviousSpec.TaskTemplate", TaskTemplate)
     update_order = text("Spec.UpdateConfig.Order", "stop-first")
+    update_monitor_s = seconds("Spec.UpdateConfig.Monitor")
     endpoint_mode = text("Spec.EndpointSpec.Mode", "vip")  # vip | dnsrr
     ports = views("Spec.EndpointSpec.Ports", Port)
     allocated_ports = views("Endpoint.Ports", Port)  # with the numbers that the Swarm has chosen

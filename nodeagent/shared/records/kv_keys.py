@@ -58,6 +58,11 @@ class KvKeys:
         return f"{self.prefix}worker/published"
 
     @property
+    def loopback_ports(self) -> str:
+        """The published ports that must answer only on 127.0.0.1, separated by spaces."""
+        return f"{self.prefix}worker/loopback-ports"
+
+    @property
     def update_slot(self) -> str:
         """Which node is being updated. Servers write it, and all nodes read it."""
         return f"{self.prefix}worker/updates"

@@ -75,8 +75,10 @@ def test_the_logs_follow_a_second_release(owner):
 
 
 def test_a_bad_release_is_rolled_back_after_a_move(owner):
-    [rollback] = [each for each in owner.refused(f"RELEASE=bad {DEPLOY}") if "rollback" in each]
-    assert rollback.startswith(on_page("rollback demo shop\n") + " --to ")
+    """The first one does not start, and is taken back. The second one is only wrong."""
+    assert owner.laptop.type(f"RELEASE=bad {DEPLOY}").endswith("release 2, as before.\nexit 3")
+    owner.laptop.must(f"RELEASE=wrong {DEPLOY}")
+    rollback = on_page("rollback demo shop\n")
     source = database_node(owner)
     target = next(each for each in owner.machines.values() if each is not source)
     with volumes.writing([source, target], "shop_db") as writes:
@@ -93,10 +95,10 @@ def test_a_bad_release_is_rolled_back_after_a_move(owner):
 
 def test_the_releases_are_listed_without_secrets_and_are_in_the_backup(owner):
     said = owner.laptop.must(on_page("--list"))
-    assert re.findall(r"UTC: (\w+)", said) == ["up", "failed", "up", "up"]
+    assert re.findall(r"UTC: (\w+)", said) == ["up", "up", "rolled", "up", "up"]
     assert "hush" not in said
     [file] = re.findall(r"\S+\.backup", owner.laptop.must("nodeagent backup demo --now"))[:1]
-    assert "shop.release-4" in owner.laptop.must(f"nodeagent backup demo {file.split('/')[-1]}")
+    assert "shop.release-5" in owner.laptop.must(f"nodeagent backup demo {file.split('/')[-1]}")
 
 
 def test_a_worker_cannot_read_the_releases(owner):

@@ -43,14 +43,14 @@ def test_each_node_is_updated_once_and_a_retry_continues(owner):
 
     began = time.monotonic()
     said = owner.laptop.must(DEPLOY)
-    print(f"the retry: {said.count(': unchanged')} unchanged, {time.monotonic() - began:.1f} s")
-    assert ": unchanged" in said
+    print(f"the retry: {said.count(': create')} created, {time.monotonic() - began:.1f} s")
+    assert said.count(": create") < COUNT
     assert "Stack many is up." in said
     assert labels() == recorded
     assert len(server.sh("docker service ls -q").split()) == COUNT
 
     began = time.monotonic()
-    assert owner.laptop.must(DEPLOY).count(": unchanged") == COUNT
+    assert "No service changes." in owner.laptop.must(DEPLOY)
     print(f"unchanged: {time.monotonic() - began:.1f} s")
     owner.laptop.must("nodeagent undeploy demo many --yes")
     assert server.sh("docker service ls -q") == ""

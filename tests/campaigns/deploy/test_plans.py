@@ -312,7 +312,7 @@ def test_a_looping_migration_becomes_a_job_and_a_failed_one_leaves_the_old_relea
     write("two", "echo no such column; exit 1")
     said = site.laptop.type(site.command("shop"))
     assert said.endswith("exit 3")
-    assert re.search(r"no such column.*Not updated: shop_web", said, re.DOTALL)
+    assert re.search(r"no such column.*as before", said, re.DOTALL)
     assert "WAITING" not in said
     assert site.tasks("shop")["web"] == serving
     assert site.run_in("shop_web", "wget -qO- 127.0.0.1") == "one"

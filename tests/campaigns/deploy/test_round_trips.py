@@ -30,7 +30,7 @@ def test_eighty_unchanged_services_need_no_more_ssh_commands_than_eight(owner):
             (home / "count").write_text("")
             said = owner.laptop.must(f"PATH={home}/counting:$PATH {deploy}")
             counts.append((home / "count").read_text().count("\n"))
-            assert said.count(": unchanged") == count
+            assert "No service changes." in said
         commands[count] = statistics.median(counts)
     owner["server1"].sh("docker stack rm many", timeout_s=240)
     assert 0 < commands[80] <= commands[8]

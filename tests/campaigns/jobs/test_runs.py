@@ -100,8 +100,7 @@ def test_a_failed_job_runs_neither_after_an_election_nor_in_a_rollback(shop):
     counting.elect(shop.owner)
     shop.assert_counts()
 
-    [rollback] = [each for each in volumes.commands_in(said) if "rollback" in each]
-    shop.owner.laptop.must(f"{rollback} --yes")
+    shop.owner.laptop.must("nodeagent rollback demo shop --yes")
     counting.elect(shop.owner)
     shop.assert_counts()
     shop.assert_results("failed")

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import json
 
-import yaml
-
 from nodeagent.core import paths
 from tests.journeys.readme.conftest import ADDRESSES, TIMEOUT_S, UNINSTALL, wait_tasks
 from tests.lab.clusters import cluster
 from tests.lab.observers import wire
 from tests.lab.observers.units import engine_pid
-from tests.lab.rig import pages
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios import duplicate_addresses
@@ -30,16 +27,6 @@ def wait_answers(client: Lab | Machine, port: int) -> None:
         return not silent or Waiting(silent)
 
     wait_until(have_all_answered, TIMEOUT_S, f"all nodes to answer on port {port}", pause_s=1)
-
-
-def push_with_public_ports(reader: Reader) -> None:
-    """Go on to the README's push, unless that is done; the reader's change is `ports.public`."""
-    public = yaml.safe_load(pages.printed("ports.md", "public: [80, 443]"))["ports"]["public"]
-    settings = reader.laptop.home / "demo/cluster.yaml"
-    text, closed = settings.read_text(), "  cluster: closed\n"
-    if f"public: {public}" not in text:
-        settings.write_text(text.replace(closed, f"{closed}  public: {public}\n"))
-    reader.follow(before="nodeagent status")
 
 
 def test_all_machines_have_joined(founder: Reader) -> None:
@@ -93,7 +80,7 @@ def test_a_push_that_restarts_docker_loses_no_request(
     own_settings.parent.mkdir(exist_ok=True)
     own_settings.write_text("engine: {options: {log-driver: local}}\n")
     with asking(lab, ADDRESSES[asked.name]) as answers:
-        push_with_public_ports(reader)
+        reader.follow(before="nodeagent status")
         wait_tasks(nodes[0], "hello_web", 3)
     print(answers)
     assert engine_pid(node) != engine
@@ -103,7 +90,7 @@ def test_a_push_that_restarts_docker_loses_no_request(
 def test_only_public_ports_of_ingress_answer_a_stranger(
     lab: Lab, reader: Reader, nodes: list[Machine]
 ) -> None:
-    push_with_public_ports(reader)
+    reader.follow(before="nodeagent status")
     template = "{{.Spec.TaskTemplate.ContainerSpec.Image}}"
     image = nodes[0].sh(f"docker service inspect -f {template} hello_web")
     create = "service create --detach --no-resolve-image --init --name admin --publish 8080:80"

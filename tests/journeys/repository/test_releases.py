@@ -11,6 +11,7 @@ import pytest
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios import checkouts, volumes
 from tests.lab.scenarios.checkouts import Checkout
+from tests.lab.scenarios.published_ports import scan
 from tests.lab.standins import laptop_docker
 
 
@@ -20,7 +21,7 @@ def deployed_shop(lab: Lab, home: Path) -> Iterator[Checkout]:
         owner.rent({"server1": 11, "worker1": 21}, stand_ins=("postgres:17", "caddy:2"))
         shop = Checkout.clone(owner, "shop", checkouts.shop())
         owner.laptop.must("mv demo machines.txt shop")
-        shop.must("nodeagent bootstrap demo machines.txt --open")
+        shop.must("nodeagent bootstrap demo machines.txt")
         assert "Stack shop is up." in shop.deploy()
         yield shop
 
@@ -50,6 +51,15 @@ def test_it_answers_and_its_image_has_no_secret(shop: Checkout) -> None:
     files = volumes.run_in(node_of(shop, "web"), "shop_web", "find", "/app").splitlines()
     assert "/app/migrate" in files
     assert {"/app/.env", "/app/demo/secrets.json", "/app/demo/server.yaml"}.isdisjoint(files)
+
+
+def test_the_databases_port_answers_only_the_cluster(lab: Lab, shop: Checkout) -> None:
+    nodes = shop.owner.machines.values()
+    assert scan(lab, "80,5432", at=",".join(each.address for each in nodes)) == {
+        f"{node_of(shop, 'caddy').address} 80/tcp"
+    }
+    for node in nodes:
+        node.run("bash", "-c", f": </dev/tcp/{node_of(shop, 'db').address}/5432", timeout_s=10)
 
 
 def test_a_change_of_code_restarts_the_built_services_and_keeps_the_uploads(shop: Checkout) -> None:

@@ -56,8 +56,6 @@ volumes: {pgdata: {}, caddy: {}}
 """  # noqa: E501 (the author's line)
 _DNSRR = "deploy: {endpoint_mode: dnsrr}"
 _FOR_THE_LAB = {
-    # On a busy box initdb outlasts three checks, after which the Swarm would kill it.
-    "interval: 5s}": "interval: 5s, start_period: 10m}",
     "unless-stopped}": f"unless-stopped, {_DNSRR}}}",
     '["5432:5432"]': f"[{{published: 5432, target: 5432, mode: host}}]\n    {_DNSRR}",
     '["80:80"]': f"[{{published: 80, target: 80, mode: host}}]\n    {_DNSRR}",

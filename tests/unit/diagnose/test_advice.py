@@ -48,6 +48,8 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"sudoedit |systemctl edit ", "an editor: what was read before stays in use"),
     (r"\$\{EDITOR:-vi\} \S+/cluster.yaml$", "an editor, on the owner's computer"),
     (r"nodeagent push \S+$", "changes one node at a time, and reverts one that fails"),
+    (r"nodeagent push \S+( --public \S+)+$", "likewise, and keeps the other ports public"),
+    (r"nodeagent rollback \S+ \S+ --to \d+$", "asks first, and its release is fixed"),
     (r"nodeagent update \S+ --now$", "updates one node at a time, and stops if one fails"),
     (r"nodeagent backup --now$", "stops nothing, and the last one of each day stays"),
     (r"nodeagent changes --revert \S+ --since \S+$", "keeps a copy, and the time is fixed"),

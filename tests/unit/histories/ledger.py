@@ -43,6 +43,7 @@ class Ledger(Witness):
     _sent: dict[Operator, set[str]] = field(default_factory=dict)
     _ended_before: dict[Operator, list[Container]] = field(default_factory=dict)
     _last_seen: dict[Operator, Running] = field(default_factory=dict)
+    _ran_before: dict[Operator, set[tuple[str, str]]] = field(default_factory=dict)
     _oldest_choice: dict[Operator, int] = field(default_factory=dict)
     _left_before: dict[Operator, set[str]] = field(default_factory=dict)
 
@@ -61,7 +62,8 @@ class Ledger(Witness):
             return self.current.rollback_to
         for number in reversed(self.stored_numbers):
             release = self.releases[number]
-            if release.services and release.file not in (self.current.file, *self.passed):
+            has_run = release.services == {key for key, _ in self._wanted(release.file, {})}
+            if has_run and release.file not in (self.current.file, *self.passed):
                 return number
         return 0
 
@@ -101,7 +103,7 @@ class Ledger(Witness):
 
     def began(self, operator: Operator) -> None:
         running = self.cluster.swarm.containers
-        self._sent[operator] = set()
+        self._sent[operator], self._ran_before[operator] = set(), set(self._running())
         self._ended_before[operator] = [
             each for runs in self.runs.values() for each in runs if each not in running
         ]
@@ -134,11 +136,9 @@ class Ledger(Witness):
             self._check_runs(operator, file)
         else:
             self._check_choice(operator)
-            services = self.releases[_named_number(operator)].services
             wanted = self._wanted(file, {})
-            wanted = Counter(each for each in wanted if each in running or each[0] in services)
-            running = Counter(set(running))
-            assert running or operator.arguments.to, "a rollback to a release in which nothing runs"
+            has_run = self.releases[_named_number(operator)].services or operator.arguments.to
+            assert has_run, "a rollback to a release in which nothing runs"
         assert running == wanted, f"exit code 0 for {file}, although this runs: {sorted(running)}"
         if self.current.file == file:
             self._note_as_up(running)
@@ -146,6 +146,14 @@ class Ledger(Witness):
     def refused(self, operator: Operator) -> None:
         if "no earlier release" in str(operator.error):
             assert not self._oldest_choice[operator], "a rollback has skipped a release that was up"
+        if found := re.search(r"runs release (\d+), as before", str(operator.error)):
+            self._check_taken_back(operator, self.releases[int(found[1])].file)
+
+    def _check_taken_back(self, operator: Operator, file: str) -> None:
+        """A service that was stopped stays so, and the database may be the same in both."""
+        running = set(self._last_seen[operator])
+        assert running <= set(self._wanted(file, {})), f"taken back, but this runs: {running}"
+        assert self._ran_before[operator] & set(self._wanted(file, {})) <= running
 
     def _check_choice(self, operator: Operator) -> None:
         number = _named_number(operator)

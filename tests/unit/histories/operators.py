@@ -289,7 +289,7 @@ class Operator:
             deploy_command._as_typed(given),
             given.prune,
             given.timeout,
-            Mock(),
+            Mock(return_value=""),
             switching=deploy_command.switching_services(stack, given),
         )
 
@@ -315,7 +315,7 @@ class Operator:
             [*command, *deploy_command.switch_options(given)],
             True,
             given.timeout,
-            Mock(),
+            Mock(return_value=""),
             switching=deploy_command.switching_services(stack, given),
             rollback_to=release,
         )
@@ -383,6 +383,12 @@ class _Target:
 
     def unlisted(self, _nodes):
         return []
+
+    def listening_tasks(self, nodes):
+        return {node.name: [] for node in nodes}
+
+    def address_of(self, _node):
+        return NODES[0]
 
     def login_ports(self):
         return set()

@@ -16,8 +16,9 @@ import pytest
 from nodeagent.agent.operations.restore.waiting import ServicesNotUp
 from nodeagent.core.errors import Exit
 from nodeagent.laptop.deploy.apply.rollout import StackRollout
+from nodeagent.laptop.deploy.deploy import Deployment
 from nodeagent.laptop.deploy.releases import rollback
-from nodeagent.laptop.deploy.releases.releases import UP, Content, History
+from nodeagent.laptop.deploy.releases.releases import UP, History, Release
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared import jobs
 from nodeagent.shared.volumes.locks import DataLock
@@ -150,7 +151,7 @@ class Shop:
     def insist(self, operator: Operator) -> None:
         """Follow one of the printed commands, until a command succeeds."""
         for _ in range(8):
-            if operator.error is None:
+            if operator.error is None or "as before" in str(operator.error):
                 return
             commands = operator.printed_commands
             if "run it again" in str(operator.error) or "run this again" in str(operator.error):
@@ -463,7 +464,12 @@ SAFEGUARDS: dict[str, Any] = {
     "skipping a release in which nothing runs": (
         "rollback_after_maintenance",
         "a release in which nothing runs",
-        [(Content, "runs_anything", True)],
+        [(Release, "has_run_anything", True), (Release, "not_run", set())],
+    ),
+    "taking back all that a failed release has changed": (
+        "bad_release",
+        "taken back, but this runs",
+        [(Deployment, "_take_back", lambda *_: None)],
     ),
     "the confirmation of the lock": (
         "deployment_is_suspended",

@@ -69,7 +69,7 @@ class Machines(FakeSsh):
     def swarm_listing(self, _name, _about=()):
         return self.swarm
 
-    cluster_state = swarm_listing
+    cluster_state = swarm_with_releases = swarm_listing
 
     def storage(self, _name):
         return {}

@@ -119,6 +119,7 @@ def with_a_stack(monkeypatch):
     shell.engine_facts = lambda *_: {"files": {"config": releases.of("site")}, **facts}
     shell.ask_registries = lambda *_: {}
     shell.examine_images = lambda *_: {"found": {"site_db": {}}, "errors": {}}
+    shell.listening_tasks = lambda *_: []
     shell.stored_releases = lambda _node, stack: releases.of(stack)
     shell.volumes_and_containers = lambda *_: target.NodeListings("", (), (), (), {}, {})
     shell.label_nodes, shell.send = label_nodes, send

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from nodeagent import cli
-from nodeagent.core.errors import Exit, RefusedError
+from nodeagent.core.errors import Exit, RefusedError, UsageError
 from nodeagent.laptop import protection
 from nodeagent.laptop.directory import key_files
+from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.spec.keys import Network
 from nodeagent.spec.spec import Spec
@@ -144,3 +145,33 @@ def test_later_user_data_keeps_the_source_of_docker(capfd: pytest.CaptureFixture
         Path(f"{role}.yaml").unlink()
     assert sources(PRIVATE) == {"docker"}
     assert "for a running cluster with docker.io, set it to distribution" in capfd.readouterr().err
+
+
+# -- Published ports
+
+
+@pytest.mark.parametrize(
+    ("keys", "public"),
+    [("", ("80", "443")), ("ports: {public: []}", ()), ("ports: {cluster: open}", None)],
+)
+def test_a_new_cluster_has_only_two_public_ports(keys: str, public: object) -> None:
+    assert generate(PRIVATE + keys) == Exit.OK
+    assert written().ports.public == public
+    assert generate(PRIVATE) == Exit.OK
+    assert written().ports.public == public, "its next user-data"
+
+
+@pytest.mark.parametrize(
+    ("keys", "public"), [("", "[80, 443, 53/udp]"), ("ports:\n  public: [25]\n", "[25, 53/udp]")]
+)
+def test_a_port_is_made_public_once_and_the_comments_stay(keys: str, public: str) -> None:
+    file, said = Path("cluster.yaml"), []
+    file.write_text(f"# Mine.\ncluster: demo\nservers: 1\n{PRIVATE}{keys}")
+    directory = ClusterDirectory(Path(), LocalFiles())
+    for _ in range(2):
+        protection.make_public(directory, ["53/udp"], said.append)
+    with pytest.raises(UsageError, match="not 80,443"):
+        protection.make_public(directory, ["8080", "80,443"], said.append)
+    assert said == [f"cluster.yaml: ports.public is now {public}"]
+    assert file.read_text().startswith("# Mine.\n")
+    assert f"[{', '.join(directory.cluster_yaml().parse({}).ports.public)}]" == public

@@ -2,7 +2,8 @@
 
 Every node answers on those ports, but only managers can list them. So managers write the list to
 Consul, and each node registers the services in it (`registration.py`). The thread that watches the
-Swarm for this list also publishes the drained nodes, and passes the Swarm's events on.
+Swarm for this list also publishes the drained nodes and the ports on loopback, and passes the
+Swarm's events on.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ from nodeagent.machine.docker.containers import Containers, PublishedPort, Runni
 from nodeagent.machine.model import ABSENT, Callback, JsonObject, Op
 from nodeagent.machine.process import threads
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.port_filter import loopback_ports
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.volumes.mounts import local_mounts
@@ -126,7 +129,7 @@ class IngressPublisher:
         return min(max(self._nodes_due_at - self.host.clock.monotonic(), 0), INTERVAL_S)
 
     def _publish_what_is_due(self, spec: NodeSpec) -> None:
-        """Update the records of ingress services and drained nodes; raises HostError."""
+        """Update the records of services, ports and drained nodes; raises HostError."""
         has_changed = self._swarm_event.is_set()
         if has_changed:
             self._swarm_event.clear()
@@ -139,16 +142,21 @@ class IngressPublisher:
             return
         if has_changed:
             self.publish_services()
-            self._wake_for_updates()
+            key = KvKeys(spec.key_prefix).loopback_ports
+            entry = self.host.consul.get(key).get(key, ABSENT)  # before the Swarm, as below
+            services = self.host.engine.swarm_services()
+            if (text := " ".join(loopback_ports(services))) != entry.value:
+                self.host.consul.transact(Op("cas", key, text, index=entry.index))
+            self._wake_for_updates(services)
             self._nodes_due_at = self._nodes_seen_at + MIN_NODES_INTERVAL_S
         if now >= self._nodes_due_at:
             self._nodes_seen_at, self._nodes_due_at = now, math.inf
             drain_records.publish(self.host, KvKeys(spec.key_prefix))
 
-    def _wake_for_updates(self) -> None:
+    def _wake_for_updates(self, services: Iterable[SwarmService]) -> None:
         """Wake the loop for the step `drain`: after a rollback, new ports, or new data."""
         updates = set()
-        for service in self.host.engine.swarm_services():
+        for service in services:
             if service.is_rolled_back or service.has_new_endpoint or local_mounts(service):
                 updates.add((service.id, service.version))
         if updates - self._seen_updates:

@@ -45,10 +45,17 @@ class Applier:
     clock: Clock
     say: Say
     timeout_s: float  # applies separately to tasks that stop, and to each group of services
-    explain: Callable[[str], None]  # prints what `diagnose` says about a service or a stack
+    explain: Callable[[str], str]  # prints and returns the diagnosis of a service or a stack
     retirement: Retirement
     kept_files: Collection[FileId] = ()  # the configs and secrets of stored releases
+    is_taken_back: bool = False  # if it fails, so that nothing more is sent after a failure
+    failed: Collection[str] = ()  # the services, after `run` has raised
     _unsent: list[ServiceChange] = field(default_factory=list)
+
+    @property
+    def sent(self) -> set[str]:
+        """The services that have the plan's definition by now."""
+        return {each.name for each in self.plan.services} - {each.name for each in self._unsent}
 
     def run(self) -> SwarmListing:
         """Return the listing in which all services are up; raises RefusedError and HostError."""
@@ -64,10 +71,8 @@ class Applier:
 
     def is_done(self, swarm: SwarmListing, listed_at: float) -> bool:
         """Whether `run` would neither change anything nor wait. This only judges the listing."""
-        plan = self.plan
-        is_unchanged = len(self._unchanged) == len(plan.services) and plan.volumes.changes_nothing
         is_tidy = not (self.retirement.idle(swarm) or self._unused_files(swarm))
-        if plan.objects.requests or not (is_unchanged and is_tidy):
+        if not (self.plan.changes_nothing and is_tidy):
             return False
         _, states, _ = next(service_state.watch(lambda: (swarm, listed_at), self.clock, 0))
         rollout = self._new_rollout()
@@ -90,8 +95,6 @@ class Applier:
         """Make the changes that affect no running task."""
         plan = self.plan
         self._unsent = [each for each in plan.services if each.action != "unchanged"]
-        if self._unsent or plan.objects.requests or plan.volumes.removed:
-            self.say(f"Deploying stack {plan.stack.name} through {self.target.server.name}.")
         self._send(plan.objects.requests, [])
         self._handover.prepare_nodes()
         return self._new_rollout()
@@ -104,6 +107,7 @@ class Applier:
             earlier_tasks=ended,
             say=self.say,
             specs={each.name: each.spec for each in plan.services},
+            unchanged=self._unchanged,
             on_trial={each.name for each in plan.services if each.is_on_trial},
         )
 
@@ -141,6 +145,8 @@ class Applier:
     def _can_continue(self, rollout: StackRollout) -> bool:
         """Whether an unsent service is left that does not depend on one that has failed."""
         blocked = {each.name for each in rollout.failed}
+        if self.is_taken_back and not blocked.issubset(self._unchanged):
+            return False
         for change in self._unsent:  # each comes after those that it waits for
             if blocked.isdisjoint(
                 [*change.wanted.depends_on, *self.plan.port_holders[change.name]]
@@ -199,8 +205,7 @@ class Applier:
         cause = redact(result.error)
         if "only updates to Labels are allowed" in cause:
             cause = "a Swarm cannot change its content; give it a new `name`, or remove `name`"
-        title = one_line(f"{(objects or services)[0].name} was not deployed: {cause}.")
-        raise RefusedError("\n".join([title, *self._describe_unsent()]))
+        raise RefusedError(one_line(f"{(objects or services)[0].name} was not deployed: {cause}."))
 
     # -- Waiting for the result
 
@@ -212,10 +217,11 @@ class Applier:
         ):
             rollout.update(listing, states, self.clock.monotonic())
             self._stop_exited(rollout, listing)
+            self.failed = [each.name for each in rollout.failed]
+            if self.failed and not self._can_continue(rollout):
+                raise RefusedError(self._report(rollout, f"the deployment of {stack} has failed:"))
             if self._ready(rollout) or not (self._unsent or rollout.unfinished):
                 return listing
-            if rollout.failed and not self._can_continue(rollout):
-                raise RefusedError(self._report(rollout, f"the deployment of {stack} has failed:"))
         title = f"stack {stack} is not up after {timeout_s:g} s; the Swarm keeps trying:"
         raise TimedOut(self._report(rollout, title))
 
@@ -240,8 +246,8 @@ class Applier:
         failing = [each for each in rollout.unfinished if each.state != "starting" or each.task]
         culprits = failing if rollout.failed else rollout.unfinished
         explain_failures(culprits, self.plan.stack.name, self.explain, self._read_log, self.say)
-        lines = [one_line(f"  {each.name}: {each.text}") for each in rollout.unfinished]
-        lines += self._describe_unsent()
+        listed = culprits if self.is_taken_back else rollout.unfinished
+        lines = [one_line(f"  {each.name}: {each.text}") for each in listed]
         if rollout.exited:
             lines.append(
                 f"Say in the file what {' and '.join(rollout.exited)} should do: write "
@@ -250,7 +256,7 @@ class Applier:
             )
         return "\n".join([title, *lines])
 
-    def _describe_unsent(self) -> Iterator[str]:
+    def describe_unsent(self) -> Iterator[str]:
         stopped = self.plan.volumes.stopped_names if self._handover.has_made_room else ()
         groups: dict[str, list[str]] = {}
         for change in self._unsent:
@@ -284,7 +290,7 @@ class Applier:
 def explain_failures(
     culprits: Sequence[ServiceOutcome],
     stack: str,
-    explain: Callable[[str], None],
+    explain: Callable[[str], str],
     read_log: Callable[[str], str],
     say: Say,
 ) -> None:
@@ -292,10 +298,14 @@ def explain_failures(
     # The logs are read first, because the Swarm keeps only the last few tasks of a crash loop.
     tasks = {each.name: each.task for each in culprits if each.task and each.task.container_id}
     logs = {name: jobs.log_lines(read_log(task.id)) for name, task in tasks.items()}
+    explained = ""
     # `diagnose` knows nothing about a service that was stopped because it had exited.
     if names := [each.name for each in culprits if each.text != EXITED]:
         with contextlib.suppress(HostError):
-            explain(names[0] if len(names) == 1 else stack)
-    for name in (name for name in logs if logs[name]):
-        say(f"The last lines in the log of {name}:")
-        say("\n".join(f"  {line.partition(' ')[2]}" for line in logs[name][-PRINTED_LOG_LINES:]))
+            explained = "".join(explain(names[0] if len(names) == 1 else stack).split())
+    for name, log in logs.items():
+        lines = [line.partition(" ")[2] for line in log[-PRINTED_LOG_LINES:]]
+        # The diagnosis may have quoted the log already, with its long lines wrapped.
+        if lines and not (lines[-1].strip() and "".join(lines[-1].split()) in explained):
+            say(f"The last lines in the log of {name}:")
+            say("\n".join(f"  {line}" for line in lines))

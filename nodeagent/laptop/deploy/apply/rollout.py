@@ -14,7 +14,13 @@ from nodeagent.laptop.deploy.specs import Condition
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared import jobs, service_fields
-from nodeagent.shared.service_state import ServiceState, has_succeeded, job_result, may_complete
+from nodeagent.shared.service_state import (
+    ServiceState,
+    has_succeeded,
+    is_monitored,
+    job_result,
+    may_complete,
+)
 from nodeagent.shared.swarm_listing import SwarmListing
 
 # How long a service may keep failing. Tasks that exit may need another service, so their time
@@ -47,6 +53,7 @@ class StackRollout:
     say: Callable[[str], None]
     specs: Mapping[str, JsonObject] = field(default_factory=dict)  # that are meant to run
     on_trial: Collection[str] = ()  # new services, which may be meant to run only once
+    unchanged: Collection[str] = ()  # not reported if they are up from the start
     outcomes: dict[str, ServiceOutcome] = field(default_factory=dict)
     exited: list[str] = field(default_factory=list)  # those on trial that have exited with 0
     _troubled_since_s: dict[str, float] = field(default_factory=dict)
@@ -89,7 +96,8 @@ class StackRollout:
         for found in outcomes:
             outcome = self._after_patience(found, now_s, is_any_starting=is_any_starting)
             previous = self.outcomes.get(outcome.name)
-            if previous is None or previous.text != outcome.text:
+            is_as_before = outcome.name in self.unchanged and outcome.state == "done"
+            if previous.text != outcome.text if previous else not is_as_before:
                 self.say(Progress.of(outcome.name, outcome.text))
             self.outcomes[outcome.name] = outcome
 
@@ -103,8 +111,10 @@ class StackRollout:
     ) -> Collection[Condition]:
         if outcome.state == "done":
             return get_args(Condition)
-        if outcome.state == "failed" or service.is_updating:
+        if outcome.state == "failed":
             return ()
+        if service.is_updating:
+            return ("service_started", "service_healthy") if is_monitored(service, tasks) else ()
         if service.id in states and states[service.id].has_its_tasks:
             return "service_started", "service_healthy"
         if any(task.container_id and service.is_current(task) for task in tasks):

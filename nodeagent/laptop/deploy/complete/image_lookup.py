@@ -78,6 +78,17 @@ class ImageLookup:
             self._last = swarm, self._find(swarm)
         return self._last[1]
 
+    def examined(self, names: Collection[str], swarm: SwarmListing) -> dict[str, ImageContents]:
+        """Return all about these services' images, as far as a node answers; raises HostError."""
+        chosen = {name: self.find(swarm)[name] for name in names}
+        unknown = {
+            name: replace(image, contents=None)
+            for name, image in chosen.items()
+            if image.contents is None or image.contents.health_check is None
+        }
+        chosen |= self._examine(unknown, swarm)
+        return {name: image.contents for name, image in chosen.items() if image.contents}
+
     def _find(self, swarm: SwarmListing) -> dict[str, Image]:
         ask_registries(self.stack.services, swarm, self.logins, self.target, self.answers)
         chosen = {}
@@ -324,15 +335,14 @@ def _judge(wanted: ServiceSpec, present: SwarmService | None, image: Image) -> I
         return None
     if not _can_have_data(wanted.service) and (has_it or _can_pull(image)):
         return image
-    declared = images.declared_volumes(present) if present and has_it else None
+    declared = images.declared_contents(present) if present and has_it else None
     if present is None or declared is None:
         return None
     # An earlier deployment has checked that the image has no files where it has named a volume.
     sources = {mount.source for mount in present.template.mounts}
-    names = {
-        volume_name(present.name, each.path) for each in anonymous_mounts(wanted.service, declared)
-    }
-    return replace(image, contents=ImageContents(declared)) if names <= sources else None
+    anonymous = anonymous_mounts(wanted.service, declared.volumes)
+    names = {volume_name(present.name, each.path) for each in anonymous}
+    return replace(image, contents=declared) if names <= sources else None
 
 
 def _by_preference(
@@ -381,7 +391,8 @@ def _with_answers(
         lacking = [node for node, each in answers[0].items() if name not in each.found]
         lacking = [] if _can_pull(image) else lacking
         image = replace(image, is_retagged=any(each.is_retagged for each in found))
-        return replace(image, contents=ImageContents(volumes, filled), lacking=lacking)
+        contents = ImageContents(volumes, filled, health_check=found[0].health_check or {})
+        return replace(image, contents=contents, lacking=lacking)
     is_refused = image.answer and image.answer.is_refused
     is_needed = is_refused and (image.is_withdrawn or not image.is_kept)
     if _has_image(present, image.reference) and not is_needed:

@@ -17,7 +17,7 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 
-#: A label of a service: the volumes that its image declares, so that no node has to be asked again.
+#: A label of a service: its image's volumes and health check, so that no node is asked again.
 VOLUMES_LABEL = "nodeagent.image-volumes"
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}  # as nodes and as images name them
 
@@ -52,6 +52,7 @@ class Image:
 class _DeclaredVolumes:
     digest: str
     paths: tuple[str, ...]
+    health_check: JsonObject | None = None
 
 
 def architecture_of(node: SwarmNode) -> str:
@@ -115,14 +116,21 @@ def volumes_label(image: Image) -> str:
     digest = image.reference.partition("@")[2]
     if not digest or image.contents is None:
         return ""
-    return json.dumps({"digest": digest, "paths": image.contents.volumes})
+    record = {"digest": digest, "paths": image.contents.volumes}
+    return json.dumps(record | {"health_check": image.contents.health_check})
+
+
+def declared_contents(service: SwarmService) -> ImageContents | None:
+    """Return what a service's image declares; None unless its label is about that very image."""
+    record = json_records.parse(_DeclaredVolumes, service.labels.get(VOLUMES_LABEL))
+    if record is None or not service.template.image.endswith(f"@{record.digest}"):
+        return None
+    return ImageContents(record.paths, health_check=record.health_check)
 
 
 def declared_volumes(service: SwarmService) -> tuple[str, ...] | None:
-    """Return the volumes of a service's image; None unless its label is about that very image."""
-    record = json_records.parse(_DeclaredVolumes, service.labels.get(VOLUMES_LABEL))
-    is_current = record is not None and service.template.image.endswith(f"@{record.digest}")
-    return record.paths if record and is_current else None
+    contents = declared_contents(service)
+    return contents.volumes if contents else None
 
 
 def platforms_in(answer: RegistryAnswer) -> list[JsonObject]:

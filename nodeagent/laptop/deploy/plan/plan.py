@@ -15,6 +15,7 @@ from nodeagent.laptop.deploy.data.volume_plan import StackVolumePlanner, VolumeP
 from nodeagent.laptop.deploy.observe import Observation
 from nodeagent.laptop.deploy.plan.cluster_limits import refuse_limits
 from nodeagent.laptop.deploy.plan.object_plan import ObjectPlan, plan_objects
+from nodeagent.laptop.deploy.plan.port_reach import describe_ports, refuse_exposure
 from nodeagent.laptop.deploy.plan.service_plan import ServiceChange, mode_of, plan_service
 from nodeagent.laptop.deploy.refusal import Refusal, how_to_pull, refusal_error
 from nodeagent.laptop.deploy.specs import StackSpecs
@@ -40,6 +41,19 @@ class Plan:
     port_holders: Mapping[str, Collection[str]]
     warnings: Sequence[str]
     command: Sequence[str]  # as it was typed
+    port_notices: Sequence[Line] = ()  # who can reach each published port
+
+    @property
+    def changes_nothing(self) -> bool:
+        is_unchanged = all(each.action == "unchanged" for each in self.services)
+        return is_unchanged and self.volumes.changes_nothing and not self.objects.requests
+
+    @property
+    def notices(self) -> list[Line]:
+        """The sentences that each deployment of these files would repeat."""
+        names = ", ".join(service.name for service in self.left_over)
+        left_over = [f"Not in the file, and not removed without --prune: {names}."] if names else []
+        return [*self.stack.notes, *self.port_notices, *left_over]
 
 
 def make_plan(stack: StackSpecs, seen: Observation, planner: StackVolumePlanner) -> Plan:
@@ -54,6 +68,7 @@ def make_plan(stack: StackSpecs, seen: Observation, planner: StackVolumePlanner)
     }
     refusals += objects.refusals
     refusals += refuse_limits(stack, seen, volumes.nodes, str(planner.directory.path))
+    refusals += refuse_exposure(stack, seen, str(planner.directory.path))
     publishers = _publishers(seen.swarm)
     releasing = {*changes, *(each.name for each in volumes.removed)}
     holders = {}
@@ -86,6 +101,7 @@ def make_plan(stack: StackSpecs, seen: Observation, planner: StackVolumePlanner)
         port_holders=holders,
         warnings=warnings,
         command=planner.command,
+        port_notices=list(describe_ports(stack, seen, str(planner.directory.path))),
     )
 
 

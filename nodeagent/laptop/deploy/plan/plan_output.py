@@ -2,27 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, replace
 
 from nodeagent.core.advice import Fix, Line, printable
-from nodeagent.core.control_characters import shell_command
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.laptop.deploy.complete import images
 from nodeagent.laptop.deploy.plan.plan import Plan
 from nodeagent.laptop.deploy.plan.service_plan import ServiceChange
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm.services import short_image
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import Port, short_image
+from nodeagent.shared.port_filter import name_of
+from nodeagent.shared.swarm_listing import SwarmListing
 
 
-def plan_lines(plan: Plan) -> list[Line]:
-    lines: list[Line] = [*_notes(plan), *_describe_objects(plan)]
+def plan_lines(plan: Plan, is_known: Callable[[str], bool] | None = None) -> list[Line]:
+    """With `is_known`, return only the changes and the new notices."""
+    notices = [each for each in plan.notices if not (is_known and is_known(str(each)))]
+    lines: list[Line] = [*notices, *_warnings(plan), *_describe_objects(plan)]
     for service in plan.volumes.stopped:
         lines.append(f"{service.name}: stop first, so that its volume never has two writers")
     for service in plan.volumes.removed:
         lines.append(f"{service.name}: remove, because it is not in the file")
     for change in plan.services:
-        lines.append(f"{change.name}: {_summary(change)}")
-        lines += [f"  {detail}" for detail in _details(change, plan)]
+        details = [f"  {detail}" for detail in _details(change, plan)]
+        if is_known is None or details or change.action != "unchanged" or change.restarted:
+            lines += [f"{change.name}: {_summary(change)}", *details]
     if any(_newer_digest(change, plan) for change in plan.services):
         lines += ["To deploy the newer images:", Fix(shell_command(*plan.command, "--pull"))]
     return list(map(printable, lines))
@@ -34,12 +40,34 @@ def decisions(plan: Plan) -> list[Line]:
     The tasks of a failing release come and go, which must not prevent its rollback.
     """
     services = []
-    for change in plan.services:
+    for change in (replace(each, outage="") for each in plan.services):
         if change.differences or change.action == "unchanged":
             services.append(replace(change, restarted=(), kept=(), reason=""))
         else:
             services.append(change)
     return plan_lines(replace(plan, services=services))
+
+
+def address_lines(
+    plan: Plan, after: SwarmListing, address_of: Callable[[SwarmNode | None], str]
+) -> Iterator[str]:
+    """Yield where each service answers everyone. Any node will do for an ingress port."""
+    for service in (after.by_name.get(each.name) for each in plan.services):
+        if service is None or not after.running_tasks(service):
+            continue
+        addresses = []
+        for port in service.allocated_ports or service.ports:
+            if port.published and plan.seen.engine.port_filter.reach(service, port) == "everyone":
+                node = after.node_of(after.running_tasks(service)[0])
+                addresses.append(_address(address_of(node if port.mode == "host" else None), port))
+        if addresses:
+            yield one_line(f"{service.name} is published at {', '.join(addresses)}")
+
+
+def _address(host: str, port: Port) -> str:
+    host = f"[{host}]" if ":" in host else host
+    scheme = {"80/tcp": "http", "443/tcp": "https"}.get(name_of(port))
+    return f"{scheme}://{host}" if scheme else f"{host}:{name_of(port).removesuffix('/tcp')}"
 
 
 def plan_json(plan: Plan) -> JsonObject:
@@ -51,6 +79,7 @@ def plan_json(plan: Plan) -> JsonObject:
             "newer_digest": _newer_digest(change, plan),
             "changes": [asdict(each) for each in change.differences],
             "reason": change.reason,
+            "outage": change.outage,
             "restarts": bool(change.restarted),
             "restarted_tasks": [task.id for task in change.restarted],
             "waits_for": _awaited(change, plan),
@@ -58,7 +87,7 @@ def plan_json(plan: Plan) -> JsonObject:
         for change in plan.services
     ]
     empty: JsonObject = {"newer_digest": "", "changes": [], "reason": "", "restarts": False}
-    empty |= {"restarted_tasks": [], "waits_for": []}
+    empty |= {"outage": "", "restarted_tasks": [], "waits_for": []}
     for service in plan.volumes.removed:
         image = service.template.image
         services.append({"name": service.name, "action": "remove", "image": image, **empty})
@@ -71,13 +100,22 @@ def plan_json(plan: Plan) -> JsonObject:
             {"name": name, "node": node.name, "is_new": name in volumes.new_volumes}
             for name, node in volumes.records.items()
         ],
+        "ports": [
+            {
+                "service": change.name,
+                "published": port.published,
+                "protocol": port.protocol,
+                "reach": plan.seen.engine.port_filter.reach(change.service, port),
+            }
+            for change in plan.services
+            for port in change.service.ports
+        ],
         "not_in_file": [service.name for service in plan.left_over],
-        "notes": [*_notes(plan), *volumes.warnings],
+        "notes": [*plan.stack.notes, *_warnings(plan), *volumes.warnings],
     }
 
 
-def _notes(plan: Plan) -> Iterator[str]:
-    yield from plan.stack.notes
+def _warnings(plan: Plan) -> Iterator[str]:
     yield from plan.warnings
     locations = plan.seen.locations
     for node in locations.swarm.nodes if plan.volumes.new_volumes else ():
@@ -89,9 +127,6 @@ def _describe_objects(plan: Plan) -> Iterator[str]:
     yield from plan.volumes.describe()
     for kind, name in plan.objects.new:
         yield f"The {kind} {name} is new."
-    if plan.left_over:
-        names = ", ".join(service.name for service in plan.left_over)
-        yield f"Not in the file, and not removed without --prune: {names}."
 
 
 def _summary(change: ServiceChange) -> str:
@@ -121,6 +156,8 @@ def _details(change: ServiceChange, plan: Plan) -> Iterator[str]:
     yield from map(str, change.differences)
     if change.reason:
         yield change.reason
+    if change.outage:
+        yield change.outage
     if _newer_digest(change, plan):
         yield f"a newer image of {images.name_of(change.wanted)} exists"
     if awaited := _awaited(change, plan):

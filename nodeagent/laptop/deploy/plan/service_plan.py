@@ -60,6 +60,7 @@ class ServiceChange:
     login: str = field(default="", repr=False)  # to send; "" keeps the present one
     keeps_old_login: bool = False
     runs_again: bool = False  # it is meant to run once, and has run before
+    outage: str = ""  # why its clients will miss it, and what would avoid that
 
     @property
     def name(self) -> str:
@@ -68,6 +69,11 @@ class ServiceChange:
     @cached_property
     def service(self) -> SwarmService:
         return SwarmService.with_spec(self.spec)
+
+    @property
+    def has_only_new_tasks(self) -> bool:
+        """Whether its tasks can get other settings without an additional restart."""
+        return self.action != "unchanged" and not (self.kept or self.service.is_job)
 
     @property
     def is_on_trial(self) -> bool:

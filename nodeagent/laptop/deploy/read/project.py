@@ -64,6 +64,9 @@ class Project:
     url_warnings: Sequence[str] = ()  # those of `notes` that may explain why a service fails
     #: Of inactive services too, since another build may use their image as a context.
     builds: Mapping[str, Build] = field(default_factory=dict)
+    has_port_filter: bool = False  # its cluster has, so a port can be bound to 127.0.0.1
+    #: For the services that `--scale` has changed, the replicas that the files give them.
+    own_replicas: Mapping[str, int] = field(default_factory=dict)
 
     def place(self, *keys: str | int) -> Place:
         """Return where a value was last set, or else where its nearest parent was."""
@@ -76,7 +79,7 @@ class Project:
         """Return the project with the numbers of `--scale`; raises UsageError."""
         if self.problems or not replicas:
             return self
-        services = dict(self.model.get("services") or {})
+        services, own_replicas = dict(self.model.get("services") or {}), dict[str, int]()
         for name, count in replicas.items():
             key = name if name in services else name.removeprefix(f"{self.name}_")
             if key in self.inactive_services:
@@ -87,6 +90,7 @@ class Project:
             deploy = services[key].get("deploy") or {}
             if str(deploy.get("mode")).lower().startswith("global"):
                 raise UsageError(f"--scale: {key} is global, so it has no number of replicas")
+            own_replicas.setdefault(key, int(deploy.get("replicas", services[key].get("scale", 1))))
             own = {word: value for word, value in services[key].items() if word != "scale"}
             services[key] = {**own, "deploy": {**deploy, "replicas": count}}
-        return replace(self, model={**self.model, "services": services})
+        return replace(self, model={**self.model, "services": services}, own_replicas=own_replicas)

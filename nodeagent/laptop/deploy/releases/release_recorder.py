@@ -13,10 +13,17 @@ from nodeagent.laptop.deploy.on_node import ObjectRequest
 from nodeagent.laptop.deploy.plan.plan import Plan
 from nodeagent.laptop.deploy.releases import releases
 from nodeagent.laptop.deploy.releases.origin import Origin
-from nodeagent.laptop.deploy.releases.releases import UNFINISHED, UP, Content, History, Release
+from nodeagent.laptop.deploy.releases.releases import (
+    UNFINISHED,
+    UP,
+    Content,
+    History,
+    Outcome,
+    Release,
+)
 from nodeagent.laptop.deploy.target import DeployTarget
 from nodeagent.shared.jobs import has_done_its_work
-from nodeagent.shared.service_state import states_of
+from nodeagent.shared.service_state import may_complete, states_of
 from nodeagent.shared.swarm_listing import SwarmListing
 
 
@@ -28,11 +35,11 @@ class ReleaseRecorder:
     say: Callable[[str], None]
     origin: Origin  # of the release that is being deployed
 
-    def store(self, plan: Plan, rollback_to: Release | None) -> History:
+    def store(self, plan: Plan, history: History, rollback_to: Release | None) -> History:
         """Return the history whose current release is the plan's; raises HostError."""
-        history, content = self.read(), releases.planned_content(plan)
+        content = releases.planned_content(plan)
         if history.as_seen(plan.seen) is not history:  # its own command has ended too early
-            self.set_result(history, UP, plan.seen.swarm)
+            self.set_result(history, UP, Outcome(finished=_finished(plan.seen.swarm, history)))
             history = self.read()
         if rollback_to:
             content = replace(rollback_to.content, rollback_to=rollback_to.number)
@@ -55,15 +62,15 @@ class ReleaseRecorder:
     def has_nothing_to_store(self, plan: Plan, history: History) -> bool:
         """Whether the plan's release is the current one, and is recorded as it runs."""
         current = history.current
-        if current is None or history.surplus or _result_request(current, UP, plan.seen.swarm):
+        if current is None or history.surplus or self._inputs_request(history):
             return False
-        if self._inputs_request(history):
+        if current.with_result(UP, outcome_of(plan, history, plan.seen.swarm)):
             return False
         return releases.planned_content(plan).is_same_as(current.content)
 
-    def set_result(self, history: History, result: str, swarm: SwarmListing | None = None) -> None:
-        """Record how the current release has ended; for one that is up, also what `swarm` runs."""
-        request = _result_request(history.current, result, swarm) if history.current else None
+    def set_result(self, history: History, result: str, outcome: Outcome) -> None:
+        """Record how the current release has ended."""
+        request = history.current.with_result(result, outcome) if history.current else None
         if request is None:
             return
         try:
@@ -115,13 +122,17 @@ class ReleaseRecorder:
         return history
 
 
-def _result_request(
-    release: Release, result: str, swarm: SwarmListing | None
-) -> ObjectRequest | None:
-    replicas, finished = {}, []
-    for service in swarm.services if swarm else ():
-        if service.name in release.content.replicas:
-            replicas[service.name] = service.replicas
-            has_ended = service.is_retired or (swarm and has_done_its_work(swarm, service))
-            finished += [service.name] if has_ended else []
-    return release.with_result(result, replicas, finished)
+def outcome_of(plan: Plan, history: History, after: SwarmListing | None = None) -> Outcome:
+    """`after` is the listing in which the plan's services are up; None if they have failed."""
+    scaled = [each.service for each in plan.stack.services if each.own_replicas]
+    not_run = [each.name for each in scaled if not (each.replicas or may_complete(each))]
+    if after is None:
+        return Outcome(not_run=not_run)
+    replicas = releases.planned_content(plan).replicas
+    return Outcome(replicas, not_run, _finished(after, history), list(map(str, plan.notices)))
+
+
+def _finished(swarm: SwarmListing, history: History) -> list[str]:
+    names = history.current.content.replicas if history.current else {}
+    services = [each for each in swarm.services if each.name in names]
+    return [each.name for each in services if each.is_retired or has_done_its_work(swarm, each)]

@@ -34,6 +34,7 @@ from nodeagent.machine.swarm.services import (
     with_constraints,
 )
 from nodeagent.shared import jobs, service_fields
+from nodeagent.shared.added_settings import without_added
 from nodeagent.shared.backups import holds
 from nodeagent.shared.records.release_records import (
     RELEASE_LABEL,
@@ -50,7 +51,11 @@ KEPT_RELEASES = 5
 REPLICAS_LABEL = "nodeagent.release-replicas"
 #: The services other than jobs that have run once and ended, separated by commas.
 FINISHED_LABEL = "nodeagent.release-finished"
-UNFINISHED, FAILED, UP = "unfinished", "failed", RESULT_UP
+#: The services that `--scale` has stopped in each deployment of the release; likewise.
+NOT_RUN_LABEL = "nodeagent.release-not-run"
+#: The digests of the notices that its deployments have printed; likewise.
+NOTICES_LABEL = "nodeagent.release-notices"
+UNFINISHED, FAILED, ROLLED_BACK, UP = "unfinished", "failed", "rolled back", RESULT_UP
 MAX_BYTES = 500 * 1024 - 1  # of a config in Docker 20.10
 _OUR_LABELS = (PARTNERS_LABEL, LOGIN_LABEL, VOLUMES_LABEL, JOB_RESULT_LABEL)
 _MAX_PREFIX = 40  # of the stack's name, in a config's name of at most 64 characters
@@ -84,7 +89,7 @@ class Content:
             if old is None or new is None:
                 yield name, ["added" if new else "removed"]
             elif found := _changes(old.spec, new.spec):
-                yield name, list(map(str, found))
+                yield name, list(map(_summary, found))
 
     def is_same_as(self, other: Content) -> bool:
         """Whether they are the same release. The numbers of replicas may differ."""
@@ -99,11 +104,6 @@ class Content:
         """Of the replicated services."""
         return {each.name: each.replicas for each in self.swarm_services if each.is_replicated}
 
-    @property
-    def runs_anything(self) -> bool:
-        has_global = any(each.is_global and not each.is_job for each in self.swarm_services)
-        return has_global or any(self.replicas.values())
-
     def scaled(self, replicas: Mapping[str, int]) -> Content:
         services = dict(self.services)
         for name in self.replicas.keys() & replicas.keys():
@@ -117,6 +117,16 @@ class _Replicas:
     """The value of REPLICAS_LABEL."""
 
     services: Mapping[str, int]
+
+
+@frozen_dataclass
+class Outcome:
+    """What a deployment adds to the record of its release."""
+
+    replicas: Mapping[str, int] = field(default_factory=dict)  # in its files
+    not_run: Collection[str] = ()
+    finished: Collection[str] = ()
+    notices: Collection[str] = ()
 
 
 @frozen_dataclass
@@ -143,7 +153,19 @@ class Release:
     @property
     def finished(self) -> list[str]:
         """The services that are known to run once, although they are not jobs."""
-        return str(self.entry["Spec"]["Labels"].get(FINISHED_LABEL, "")).split(",")
+        return self._listed(FINISHED_LABEL)
+
+    @property
+    def not_run(self) -> set[str]:
+        return set(self._listed(NOT_RUN_LABEL))
+
+    @property
+    def has_run_anything(self) -> bool:
+        services = [each for each in self.content.swarm_services if not each.is_job]
+        return any(e.is_global or (e.replicas and e.name not in self.not_run) for e in services)
+
+    def has_printed(self, notice: str) -> bool:
+        return _digest_of(notice) in self._listed(NOTICES_LABEL)
 
     @property
     def origin(self) -> Origin:
@@ -154,18 +176,29 @@ class Release:
         label = json_records.dump(replace(self.origin, inputs=inputs))
         return self._with_labels({**self.entry["Spec"]["Labels"], ORIGIN_LABEL: label})
 
-    def with_result(
-        self, result: str, replicas: Mapping[str, int], finished: Collection[str]
-    ) -> ObjectRequest | None:
+    def with_result(self, result: str, outcome: Outcome) -> ObjectRequest | None:
         """Return the request that records these; None if they are known. A stop is not recorded."""
-        spec = self.entry["Spec"]
-        labels = {**spec["Labels"], RESULT_LABEL: UP if self.result == UP else result}
-        running = {**self.content.replicas, **{name: it for name, it in replicas.items() if it}}
-        if running != self.content.replicas:
+        before = self.entry["Spec"]["Labels"]
+        labels = {**before, RESULT_LABEL: UP if self.result == UP else result}
+        own = self.content.replicas
+        running = own | {name: it for name, it in outcome.replicas.items() if it and name in own}
+        if running != own:
             labels[REPLICAS_LABEL] = json_records.dump(_Replicas(running))
-        if not set(finished) <= set(self.finished):
-            labels[FINISHED_LABEL] = ",".join(sorted({*finished, *self.finished} - {""}))
-        return None if labels == spec["Labels"] else self._with_labels(labels)
+        not_run = set(outcome.not_run)
+        if self.result == UP:
+            not_run = self.not_run & not_run if result == UP else self.not_run
+        lists = {
+            FINISHED_LABEL: {*outcome.finished, *self.finished},
+            NOT_RUN_LABEL: not_run,
+            NOTICES_LABEL: {*map(_digest_of, outcome.notices), *self._listed(NOTICES_LABEL)},
+        }
+        for label, items in lists.items():
+            if items != set(self._listed(label)):
+                labels[label] = ",".join(sorted(items))
+        return None if labels == before else self._with_labels(labels)
+
+    def _listed(self, label: str) -> list[str]:
+        return list(filter(None, str(self.entry["Spec"]["Labels"].get(label, "")).split(",")))
 
     def _with_labels(self, labels: Mapping[str, str]) -> ObjectRequest:
         path = f"/configs/{self.entry['ID']}/update?version={self.entry['Version']['Index']}"
@@ -200,13 +233,18 @@ class History:
 
     @property
     def previous(self) -> Release | None:
-        """The last other release that was up and ran something, and that no rollback has left."""
+        """The last other release that was up and ran something, and that no rollback has left.
+
+        A service that has never run in a release may not work in it, unless it is stopped anyway.
+        """
         excluded = [each.content for each in self.releases[-1:]]
+        stopped = {name for each in self.releases[-1:] for name in each.not_run}
         suitable: list[Release] = []
         for release in reversed(self.releases):
             content = release.content
             is_excluded = any(map(content.is_same_as, excluded))
-            if release.result == UP and content.runs_anything and not is_excluded:
+            has_run = release.has_run_anything and release.not_run <= stopped
+            if release.result == UP and has_run and not is_excluded:
                 suitable.append(release)
             if content.rollback_to:
                 left = [r for r in self.releases if content.rollback_to < r.number < release.number]
@@ -218,11 +256,23 @@ class History:
         return min(twins, key=lambda each: list(each.content.replicas.values()).count(0))
 
     @property
+    def fallback(self) -> Release | None:
+        """The release that was up before the current one, unless that has been up itself."""
+        good = [each for each in self.releases if each.result == UP]
+        return good[-1] if good and self.current not in (None, good[-1]) else None
+
+    @property
     def surplus(self) -> list[Release]:
         """The releases to remove. Failed deployments never push out the last good release."""
-        good = [each for each in self.releases if each.result == UP and each.content.runs_anything]
-        last_up = good[-1:]
-        return [each for each in self.releases[:-KEPT_RELEASES] if each not in last_up]
+        were_up = [each for each in self.releases if each.result == UP]
+        good = [each for each in were_up if each.has_run_anything]
+        kept = were_up[-1:] + good[-1:] + [each for each in good if not each.not_run][-1:]
+        return [each for each in self.releases[:-KEPT_RELEASES] if each not in kept]
+
+    def has_printed(self, notice: str) -> bool:
+        """Whether a deployment of the last release that was up has printed it."""
+        good = [each for each in self.releases if each.result == UP]
+        return bool(good) and good[-1].has_printed(notice)
 
     @property
     def service_names(self) -> set[str]:
@@ -266,7 +316,7 @@ class History:
         for number, (content, result) in enumerate(contents, self.last_number + 1):
             name = f"{prefix}.release-{number}"
             labels = {STACK_LABEL: self.stack, RELEASE_LABEL: str(number), RESULT_LABEL: result}
-            if rollback_to and any(rollback_to.finished):
+            if rollback_to and rollback_to.finished:
                 labels[FINISHED_LABEL] = ",".join(rollback_to.finished)
             if origin and number == self.last_number + len(contents):
                 labels[ORIGIN_LABEL] = json_records.dump(origin)
@@ -284,6 +334,16 @@ def _changes(old: JsonObject, new: JsonObject) -> list[service_fields.Difference
     if old.get("Mode", {}).keys() != new.get("Mode", {}).keys():
         found.insert(0, service_fields.Difference("mode", "task", "changed"))
     return found
+
+
+def _summary(difference: service_fields.Difference) -> str:
+    """Only a new tag is worth printing. The commit identifies an image that was built."""
+    old, new = (str(each).partition("@")[0] for each in (difference.before, difference.after))
+    return f"image {new}" if difference.name == "image" and old != new else difference.name
+
+
+def _digest_of(notice: str) -> str:
+    return hashlib.sha256(notice.encode()).hexdigest()[:6]
 
 
 def fits(content: Content) -> bool:
@@ -309,8 +369,10 @@ def planned_content(plan: Plan) -> Content:
 
 
 def _resolved_spec(change: ServiceChange) -> JsonObject:
-    """Pins are left out, because they are decided again in each deployment."""
+    """Pins are left out, because they are decided again in each deployment. So is `--scale`."""
     spec, sent = copy.deepcopy(change.wanted.spec), change.service.template
+    if (replicas := change.wanted.own_replicas) is not None:
+        spec["Mode"] = {mode: dict.fromkeys(it, replicas) for mode, it in spec["Mode"].items()}
     template = spec["TaskTemplate"]
     for key in sent.container.keys() & {"Image", "Secrets", "Configs"}:
         template["ContainerSpec"][key] = sent.container[key]
@@ -325,7 +387,7 @@ def running_content(stack: str, seen: Observation) -> Content:
     for present in (each for each in seen.swarm.services if each.stack == stack):
         if present.is_one_off:
             continue
-        service = SwarmService.with_spec(jobs.spec_of_last_run(present))
+        service = SwarmService.with_spec(without_added(jobs.spec_of_last_run(present)))
         constraints = [
             each for each in holds.other_constraints(service) if LOCATION_PREFIX not in each
         ]
@@ -342,7 +404,7 @@ def is_up(content: Content, seen: Observation) -> bool:
         present = swarm.by_name.get(stored.name)
         if content.rollback_to and (stored.is_job or (present and present.is_job)):
             continue  # a rollback does not run it
-        if present is None or not _has_definition(present, stored, seen):
+        if present is None or not has_definition(present, stored, seen):
             return False
         if present.is_job:
             is_skipped = not (stored.replicas or stored.is_global)
@@ -355,7 +417,7 @@ def is_up(content: Content, seen: Observation) -> bool:
     return True
 
 
-def _has_definition(present: SwarmService, stored: SwarmService, seen: Observation) -> bool:
+def has_definition(present: SwarmService, stored: SwarmService, seen: Observation) -> bool:
     """The placement is left out, because it depends on the cluster."""
     is_converted = stored.is_swarm_job and not present.is_swarm_job
     wanted = jobs.as_service(stored) if is_converted else stored.spec

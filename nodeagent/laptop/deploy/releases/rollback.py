@@ -5,6 +5,8 @@ This module has no side effects.
 
 from __future__ import annotations
 
+import posixpath
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import get_args
@@ -13,11 +15,12 @@ from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.quantities import format_time
+from nodeagent.laptop.deploy.complete.images import is_stored
 from nodeagent.laptop.deploy.plan.object_plan import used_files
 from nodeagent.laptop.deploy.plan.plan import Plan
 from nodeagent.laptop.deploy.read.project import Place
 from nodeagent.laptop.deploy.refusal import Refusal, unknown_stack_error
-from nodeagent.laptop.deploy.releases.releases import Content, History, Release
+from nodeagent.laptop.deploy.releases.releases import ROLLED_BACK, Content, History, Release
 from nodeagent.laptop.deploy.specs import Condition, FileSpec, NetworkSpec, ServiceSpec, StackSpecs
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.model import JsonObject
@@ -25,6 +28,7 @@ from nodeagent.machine.swarm.services import JOB_LABEL, SwarmService
 from nodeagent.shared.backups.backup_volumes import named_volumes
 from nodeagent.shared.jobs import has_done_its_work
 from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.mounts import has_data
 
 _STRICTNESS = get_args(Condition)
 _ENGINES_NETWORKS = ("host", "bridge", "none")
@@ -64,20 +68,23 @@ def choose_release(history: History, number: int | None, directory: ClusterDirec
     return by_number[number]
 
 
-def specs_of(stack: str, release: Release, swarm: SwarmListing) -> StackSpecs:
+def specs_of(
+    stack: str, release: Release, swarm: SwarmListing, left_alone: Collection[str] = ()
+) -> StackSpecs:
     """Jobs are left as they are. Configs and secrets are referred to as if they were external."""
     content, place = release.content, Place(f"release {release.number}")
     jobs = {each.name for each in content.swarm_services if _runs_once(each, release, swarm)}
+    inactive = {*jobs, *left_alone}
     services = [
         ServiceSpec(
             name.removeprefix(f"{stack}_"),
             place,
             stored.spec,
-            _dependencies(name, content, jobs),
+            _dependencies(name, content, inactive),
             pull_policy="missing",
         )
         for name, stored in content.services.items()
-        if name not in jobs
+        if name not in inactive
     ]
     used = {network.network_id for each in services for network in each.service.networks}
     networks = [
@@ -93,8 +100,35 @@ def specs_of(stack: str, release: Release, swarm: SwarmListing) -> StackSpecs:
         notes.append("That repeats the last rollback. Any other release needs --to.")
     if jobs:
         notes.append(f"Jobs are not run again, and not undone: {', '.join(sorted(jobs))}.")
-    inactive = [*jobs, *content.others]
-    return StackSpecs(stack, services, networks, files, inactive_services=inactive, notes=notes)
+    notes += returned_secrets([each.service for each in services], swarm)
+    notes += _older_programs([each.service for each in services], swarm)
+    others = sorted({*inactive, *content.others}.difference(each.name for each in services))
+    return StackSpecs(stack, services, networks, files, inactive_services=others, notes=notes)
+
+
+def returned_secrets(services: Sequence[SwarmService], swarm: SwarmListing) -> list[str]:
+    """A database keeps its new password, so the earlier one may no longer work."""
+    changed = set()
+    for service in (each for each in services if each.name in swarm.by_name):
+        present = {it.path: it.name for it in swarm.by_name[service.name].template.secrets}
+        secrets = service.template.secrets
+        changed |= {it.target for it in secrets if present.get(it.path, it.name) != it.name}
+    return [
+        f"Warning: the secret {posixpath.basename(target)} gets its earlier content back. If you "
+        "have changed that password elsewhere, such as in a database, change it back there."
+        for target in sorted(changed)
+    ]
+
+
+def _older_programs(services: Sequence[SwarmService], swarm: SwarmListing) -> Iterator[str]:
+    for service in services:
+        present = swarm.by_name.get(service.name)
+        is_other = present and present.template.image != service.template.image
+        if is_other and has_data(service) and not is_stored(service):
+            yield (
+                f"Warning: {service.name} gets its earlier image back, which may not be able to "
+                "read the data that the present one has written."
+            )
 
 
 def _runs_once(stored: SwarmService, release: Release, swarm: SwarmListing) -> bool:
@@ -110,13 +144,13 @@ def _runs_once(stored: SwarmService, release: Release, swarm: SwarmListing) -> b
     return has_run and stored.template.restart_condition != "any"
 
 
-def _dependencies(name: str, content: Content, jobs: Collection[str]) -> dict[str, Condition]:
+def _dependencies(name: str, content: Content, inactive: Collection[str]) -> dict[str, Condition]:
     """Return what a service waits for. In place of a job, that is what the job waits for."""
     found: dict[str, Condition] = {}
     pending, seen = [name], {name}
     while pending:
         for other, condition in content.services[pending.pop()].depends_on.items():
-            if other not in jobs:
+            if other not in inactive:
                 found[other] = max(condition, found.get(other, condition), key=_STRICTNESS.index)
             elif other not in seen:
                 seen.add(other)
@@ -141,24 +175,29 @@ def refuse_empty_volumes(
 
 def list_releases(history: History) -> Iterator[str]:
     """Yield the lines of `--list`, the newest release first."""
-    previous = None if history.releases[-1].content.rollback_to else history.previous
-    for index, release in reversed(list(enumerate(history.releases))):
+    releases = history.releases
+    previous = None if releases[-1].content.rollback_to else history.previous
+    current = [each for each in releases if each.result != ROLLED_BACK][-1:]
+    for index, release in reversed(list(enumerate(releases))):
         remarks = [release.result]
+        if release.not_run:
+            remarks[0] += f" without {_keys(history.stack, sorted(release.not_run))}"
         if release.content.rollback_to:
             remarks.append(f"a rollback to {release.content.rollback_to}")
-        if release is history.current or release is previous:
-            remarks.append("current" if release is history.current else "previous")
+        if release in current or release is previous:
+            remarks.append("current" if release in current else "previous")
         yield one_line(f"Release {release.number}, {_time(release)}: {', '.join(remarks)}")
         if origin := release.origin.describe():
             yield one_line(f"  {origin}")
-        if index == 0:
-            continue
-        for name, changes in release.content.changes_since(history.releases[index - 1].content):
-            if changes in (["added"], ["removed"]):
-                yield one_line(f"  {name}: {changes[0]}")
-            else:
-                yield one_line(f"  {name}:")
-                yield from (f"    {one_line(change)}" for change in changes)
+        services = defaultdict(list)  # by their changes
+        for name, changes in release.content.changes_since(releases[max(index - 1, 0)].content):
+            services[", ".join(changes)].append(name)
+        for summary, names in services.items():
+            yield one_line(f"  {_keys(history.stack, names)}: {summary}")
+
+
+def _keys(stack: str, names: Sequence[str]) -> str:
+    return ", ".join(name.removeprefix(f"{stack}_") for name in names)
 
 
 def _time(release: Release) -> str:

@@ -220,8 +220,8 @@ KEYS: Mapping[str, Mapping[str, Rule]] = {
         **_each("target protocol mode name"),
         "published": _translated("see [ports](#ports)"),
         "host_ip": _translated(
-            "only `0.0.0.0` and `::`; any other address is refused, because a Swarm publishes a "
-            "port on all addresses"
+            "only `0.0.0.0`, `::` and [127.0.0.1](ports.md#a-port-on-127001); a Swarm cannot bind "
+            "a port to an address"
         ),
         "app_protocol": _ignored("it only describes the port"),
     },

@@ -9,7 +9,9 @@ from nodeagent.laptop.deploy.read.short_syntax import MANY_PORTS_HINT, MAX_PORTS
 from nodeagent.laptop.deploy.translate import networks
 from nodeagent.laptop.deploy.translate.entries import Entry, fields
 from nodeagent.machine.model import JsonObject
+from nodeagent.shared.port_filter import LOOPBACK_LABEL
 
+LOOPBACK = "127.0.0.1"
 MAX_PORT = 65535
 SSH_PORT = 22
 DNS_PORT = 53  # of port_numbers.DNS_ADDRESS, and of systemd-resolved
@@ -29,7 +31,7 @@ class PublishedPorts:
         mode = service["deploy"]["endpoint_mode"].choice(("vip", "dnsrr"))
         specs = []
         for port in _ports_to_publish(service):
-            if is_bound(port):
+            if is_bound(port) and not is_on_loopback(port):
                 self._refuse_address(port)
             elif (spec := _port_spec(port, mode)) and self._take(port, spec):
                 specs.append(spec)
@@ -54,6 +56,8 @@ class PublishedPorts:
                 f"remove the port; if {clients} connects to it from the node's network, also "
                 f"remove that service's network_mode, and let it connect to {inner}"
             )
+        if address == LOOPBACK and not port.project.has_port_filter:
+            message = f"a port can be bound to {address} only in a cluster with ports.public"
         port.refuse(
             message, f"{private}; or, to publish it, {public}", is_fixable=not self._on_host
         )
@@ -95,6 +99,26 @@ def node_port_user(number: int, protocol: str, consul_offset: int = 0) -> str:
 def is_bound(port: Entry) -> bool:
     """Whether a port is published on only one address."""
     return port["host_ip"].value not in (None, "", "0.0.0.0", "::")
+
+
+def is_on_loopback(port: Entry) -> bool:
+    """Whether it is bound to 127.0.0.1, and the nodes' filter can keep it there."""
+    service = port.root["services"][str(port.keys[1])]
+    is_fixed = bool(port["published"]) and str(port["protocol"].value).lower() != "sctp"
+    is_possible = port.project.has_port_filter and is_fixed and not networks.is_cut_off(service)
+    return is_possible and port["host_ip"].value == LOOPBACK
+
+
+def loopback_label(service: Entry) -> dict[str, str]:
+    """Return the service's label that lists these ports, if it has any."""
+    listed = [] if networks.is_on_host(service) else list(service["ports"])
+    public = {_name(port) for port in listed if not is_bound(port)}
+    names = {_name(port) for port in listed if is_on_loopback(port)} - public
+    return {LOOPBACK_LABEL: ",".join(sorted(names))} if names else {}
+
+
+def _name(port: Entry) -> str:
+    return f"{_published_number(port)}/{port['protocol'].value or 'tcp'}".lower()
 
 
 def is_mail_through_ingress(port: Entry) -> bool:
@@ -146,7 +170,7 @@ def _port_spec(port: Entry, endpoint_mode: str | None) -> JsonObject | None:
         if published == DNS_PORT:
             hint += "; or use `network_mode: host`, and listen only on the node's own IP address"
         port.refuse(message, hint)
-    elif is_mail_through_ingress(port):
+    elif is_mail_through_ingress(port) and not is_bound(port):
         message = (
             "ingress gives every client an internal address, for which a mail server may relay mail"
         )

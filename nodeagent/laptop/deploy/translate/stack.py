@@ -114,6 +114,7 @@ def _services(
         container = container_spec(entry, networks.names_in(attached)) | mounts.fields
         spec = _service_spec(entry, container, attached, is_implied_job=is_implied_job)
         spec["EndpointSpec"] = published.endpoint_spec(entry)
+        spec["Labels"] |= ports.loopback_label(entry)
         service = ServiceSpec(
             key=entry.key,
             place=entry.place,
@@ -125,6 +126,7 @@ def _services(
             build_policy=_build_policy(entry),
             required_paths=required_paths(entry),
             local_volumes=mounts.volumes,
+            own_replicas=entries.project.own_replicas.get(entry.key),
         )
         services.append(service)
     return services, list(local_files.values())

@@ -17,7 +17,13 @@ def case(kind: str, cause_text: str, **values: Any) -> Case:
 
 WEB = {"name": "web", "stack": "", "running": 2, "desired": 2, "replaced_on": ["w1", "w1"]}
 REPLACED = {"is_manager": True, "known": [WEB], "failures": [], "reported_at": 0}
+MIXED = {"service": "shop_web", "cause": "stack shop is mixed"}
+MIXED["command"] = "nodeagent rollback demo shop --to 1"
+OPEN = {"service": "shop_db", "cause": "port 5432 is open to all"}
+OPEN["command"] = "nodeagent push demo --public 80"
 CASES = (
+    Case("mixed", "use.releases", "stack shop is mixed", {"meant.releases": [MIXED]}),
+    Case("database", "use.exposed", "5432 is open to all", {"meant.exposed": [OPEN]}),
     Case(
         "over",
         "use.replaced",

@@ -45,7 +45,7 @@ def test_machines_become_a_cluster() -> None:
     assert spec_of(server) == {
         **{"cluster": "demo", "servers": 1, "address": "metadata:private", "join": ["10.0.0.1"]},
         **{"consul": {"image": NEW_CONSUL_IMAGE}, "role": "server"},
-        "ports": {"cluster": "closed"},
+        "ports": {"public": ["80", "443"], "cluster": "closed"},
     }
     assert spec_of(worker)["role"] == "worker"
     assert "cluster_key" in server.installed[f"{paths.USER_DATA_FILES}/secrets.json"]

@@ -16,7 +16,7 @@ from tests.lab.clusters.cluster import PROJECT
 from tests.unit.laptop.bootstrap.test_bootstrap_advice import a_backup
 from tests.unit.laptop.remotes import LIST, Remote, Rig, a_machine, no_machines, rig, spec_of
 
-CLOSED = {"cluster": "closed"}
+CLOSED = {"public": ["80", "443"], "cluster": "closed"}
 PUBLIC_TOO = "eth0 10.0.0.2/24, eth1 192.0.2.2/24"
 
 

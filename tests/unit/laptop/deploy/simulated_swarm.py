@@ -26,6 +26,7 @@ from nodeagent.machine.docker.data_on_node import AnonymousVolume, Disk, ImageCo
 from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm.nodes import NodeDescription, SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.shared.port_filter import PortFilter
 from nodeagent.shared.records.volume_records import LocalVolumes, LocationHistory
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.mounts import classify_source, real_mounts
@@ -52,6 +53,7 @@ class SimulatedSwarm:
         self.stopped: list[tuple[str, AnonymousVolume]] = []  # of the tasks that have crashed
         self.silent: set[str] = set()  # the nodes that do not answer over SSH
         self.taken_ports: dict[str, dict[str, str]] = {}  # by the node, and then by `80/tcp`
+        self.port_filter = PortFilter()
         self.clock, self.numbers = FakeClock(), itertools.count(1)
         self.services: dict[str, dict[str, Any]] = {}
         self.tasks: list[dict[str, Any]] = []
@@ -80,7 +82,7 @@ class SimulatedSwarm:
             ["nodeagent", "deploy", "demo", "f"],
         )
         stack = stack.pulling() if more.pop("pull", False) else stack
-        request = DeployRequest(stack, typed, prune, 120, Mock(), **more)
+        request = DeployRequest(stack, typed, prune, 120, Mock(return_value=""), **more)
         self.changes, self.said, self.examined, self.retired = [], Said(), [], []
         return Deployment(
             request, self, Directory(Path("demo"), Mock()), self.clock, self.said.append
@@ -181,6 +183,14 @@ class SimulatedSwarm:
     def read_taken_ports(self, nodes):
         return {node.name: self.taken_ports.get(node.name, {}) for node in nodes}
 
+    def listening_tasks(self, nodes):
+        """The program of an image with `server` in its name accepts connections."""
+        servers = [e["ID"] for e in self.tasks if "server" in SwarmTask(e).template.image]
+        return {node.name: servers for node in nodes if node.name not in self.silent}
+
+    def address_of(self, node):
+        return f"{(node or self.server).name}.example"
+
     def login_ports(self):
         return set()
 
@@ -213,7 +223,8 @@ class SimulatedSwarm:
     def read_engine(self, _network_ids):
         files = {kind: tuple(entries) for kind, entries in self.files.items()}
         files["config"] += tuple(self.releases.entries.values())
-        return EngineFacts("key", tuple(self.networks), files, self.clock.now(), ssh_ports=(2222,))
+        facts = EngineFacts("key", tuple(self.networks), files, self.clock.now(), ssh_ports=(2222,))
+        return replace(facts, port_filter=self.port_filter)
 
     def make_directories(self, node, paths):
         self.changes.append([f"mkdir {node.name}:{path}" for path in paths])

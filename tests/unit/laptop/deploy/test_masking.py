@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import sys
 from pathlib import Path
 from urllib.parse import quote, unquote, urlsplit
 
@@ -57,7 +56,7 @@ def _swarm(monkeypatch):
         patch(f"nodeagent.commands.{command}.logins_for", lambda *_: {})
     patch("nodeagent.laptop.services.ask_manager", lambda *_: (None, *swarm.read_swarm("shop")))
     patch("nodeagent.laptop.deploy.target.DeployTarget", lambda *_: swarm)
-    patch("nodeagent.commands.diagnose.explain_service", lambda *_: sys.stdout.write(f"{LOG}\n"))
+    patch("nodeagent.commands.diagnose.explain_service", lambda *_: print(LOG) or "")
     patch(swarm, "read_log", lambda _task: f"2030-01-01T00:00:00.5Z {LOG}\n")
 
 
@@ -96,7 +95,7 @@ def test_the_plan_as_json_has_the_warning(capfd):
 def test_a_password_that_is_the_stacks_name_leaves_the_advice_intact(capfd):
     for tag in ("1", "broken"):
         Path(".env").write_text(f"PW=shop\nTAG={tag}\n")
-        main(["deploy", "demo", "stack.yaml"])
+        main(["deploy", "demo", "stack.yaml", *["--timeout", "3"] * (tag == "broken")])
     assert "nodeagent rollback demo shop --to 1" in capfd.readouterr().err
 
 

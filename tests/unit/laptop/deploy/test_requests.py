@@ -21,7 +21,7 @@ from tests.unit.laptop.deploy.simulated_swarm import WORKERS, SimulatedSwarm
 
 #: Each call of these is one call over SSH, on one machine or on several at the same time.
 REMOTE = {name for name in vars(DeployTarget) if not name.startswith("_")}
-REMOTE -= {"consul", "unlisted", "login_ports"}
+REMOTE -= {"consul", "unlisted", "login_ports", "address_of"}
 
 
 class Counting:
@@ -75,7 +75,7 @@ def stack(count: int = 1, *, has_data: bool = True, **first) -> str:
 
 @pytest.mark.parametrize("count", [1, 40])
 @pytest.mark.parametrize(
-    ("has_data", "limits"), [(False, [21, 3, 18, 19]), (True, [26, 5, 20, 21])]
+    ("has_data", "limits"), [(False, [21, 3, 19, 20]), (True, [26, 5, 21, 22])]
 )
 def test_the_number_of_requests_does_not_depend_on_the_services(count, has_data, limits):
     """A first deployment, an unchanged one, a new variable, and a new image."""

@@ -55,7 +55,7 @@ def restart(swarm, words, explain=None, method=Restart.run):
         clock=swarm.clock,
         say=swarm.said.append,
         timeout_s=120,
-        explain=explain or Mock(),
+        explain=explain or Mock(return_value=""),
     )
     method(command, swarm.listing)
 
@@ -168,7 +168,7 @@ def test_a_service_that_does_not_come_back_is_explained(shop, monkeypatch):
         task["Status"] = status
 
     monkeypatch.setattr(shop, "_advance", crash)
-    explain = Mock()
+    explain = Mock(return_value="")
     with pytest.raises(RefusedError, match=r"has failed:\n  shop_web: exit \(1\)"):
         restart(shop, "web", explain)
     explain.assert_called_once_with("shop_web")

@@ -11,7 +11,8 @@ from nodeagent.agent.converge.cycle import run_cycle, undo_steps
 from nodeagent.agent.features import ports
 from nodeagent.core import paths
 from nodeagent.core.errors import SpecError
-from nodeagent.machine.model import Unit
+from nodeagent.machine.model import Op, Unit
+from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec import spec
 from nodeagent.spec.keys import Cluster, Ports
 from tests.unit.clusters.native import converge, cycle, ready_cluster
@@ -92,3 +93,18 @@ def test_ports_are_read_as_people_write_them() -> None:
 def test_each_mistake_has_its_message(section: object, message: str) -> None:
     with pytest.raises(SpecError, match=message):
         parsed(section)
+
+
+def test_a_port_on_loopback_stays_closed_when_the_filter_is_turned_off() -> None:
+    worker = worker_with(Ports(public=("80",)))
+    worker.files.write(paths.NFT, "", 0o755)
+    key = KvKeys(worker.spec.key_prefix).loopback_ports
+    server = worker.world.machines["server11"].host.consul
+    server.transact(Op("set", key, "5432/tcp"))
+    for section in (worker.spec.ports, Ports()):
+        worker.spec = replace(worker.spec, ports=section)
+        converge(worker.world, worker)
+        assert "proto-dst 5432 drop" in (worker.files.read(ports.RULES) or "")
+    server.transact(Op("set", key, ""))
+    converge(worker.world, worker)
+    assert worker.files.read(ports.RULES) is None

@@ -38,21 +38,25 @@ def test_a_failed_migration_leaves_the_old_release_even_if_it_was_renamed(swarm)
     text = SHOP.replace("shop:1", "shop:broken")
     assert failure(swarm, text)[1:] == [
         "  shop_migrate: the job has failed: exit (1)",
-        "Not updated: shop_web.",
-        "To return to release 1:",
-        "  nodeagent rollback demo shop --to 1",
+        "Stack shop runs release 1, as before.",
     ]
     lines = failure(swarm, text.replace("web:", "app:"), prune=True)
-    assert lines[2:4] == ["Not created: shop_app.", "Not removed: shop_web."]
+    assert lines[2:] == ["Stack shop runs release 1, as before."]
     assert swarm.changes == [["shop_migrate"]]
     changes = swarm.deploy(SHOP.replace("web:", "app:"), prune=True)
     assert changes == [["shop_migrate"], ["service rm shop_web"], ["shop_app"]]
 
 
-def test_a_failure_does_not_hold_up_the_services_that_do_not_depend_on_it(swarm):
-    text = SHOP.replace(":1", ":2") + "  other: {image: 'a:broken', restart: 'no'}\n"
-    assert "shop_other" in failure(swarm, text)[1]
+def test_a_first_failure_does_not_hold_up_the_services_that_do_not_depend_on_it():
+    swarm = SimulatedSwarm()
+    lines = failure(swarm, SHOP + "  other: {image: 'a:broken', restart: 'no'}\n")
+    assert "shop_other" in lines[1]
     assert swarm.changes[-1] == ["shop_web"]
+
+
+def test_a_first_deployment_lists_what_it_has_not_created():
+    lines = failure(SimulatedSwarm(), SHOP.replace("shop:1", "shop:broken"))
+    assert lines[2:] == ["Not created: shop_web."]
 
 
 def test_a_migration_that_ran_in_a_loop_becomes_a_job():
@@ -84,7 +88,7 @@ def test_only_a_refused_request_is_sent_again(monkeypatch):
 
     monkeypatch.setattr(swarm, "send", refuse_web)
     lines = failure(swarm, text.replace("a:1", "a:2"))
-    assert lines[:2] == ["shop_web was not deployed: no such thing.", "Not updated: shop_web."]
+    assert lines[0] == "shop_web was not deployed: no such thing."
     assert swarm.changes == [["shop_job"], []]
 
 

@@ -64,14 +64,13 @@ def test_only_the_application_follows_its_tag_until_the_printed_command_is_run(s
     push(swarm)
     assert swarm.deploy(SHOP) == [["shop_app"]]
     assert swarm.deploy(SHOP) == []
-    assert swarm.said[:5] == [
+    assert swarm.said[:4] == [
         "shop_db: unchanged",
         "  a newer image of db:1 exists",
-        "shop_app: unchanged",
         "To deploy the newer images:",
         "  nodeagent deploy demo f --pull",
     ]
-    command = swarm.said[4]
+    command = swarm.said[3]
     assert [each["newer_digest"] for each in plan_json(swarm.plan(SHOP))["services"]] == [NEW, ""]
     assert follow_pull_command(swarm, SHOP, command) == [["shop_db"]]
     assert (digests(swarm), swarm.deploy(SHOP)) == ({"db": NEW, "app": NEW}, [])

@@ -90,6 +90,7 @@ def test_a_deployment_prints_the_plan_and_sends_only_what_has_changed(swarm):
     assert swarm.deploy(text) == []
     planned = plan_lines(swarm.plan(text.replace("NAME", "other")))
     assert swarm.deploy(text.replace("NAME", "other")) == [["shop_b"]]
+    planned.remove("shop_a: unchanged")
     assert swarm.said[: len(planned)] == planned
 
 

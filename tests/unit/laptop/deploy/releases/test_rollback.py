@@ -79,7 +79,7 @@ def test_a_service_that_shares_a_volume_with_a_job_stays_unchanged(shop):
 
 def test_previous_is_the_last_other_release_that_was_up(shop):
     shop.release(1, 2, 2, "broken")
-    assert [each.result for each in shop.history.releases] == ["up", "up", "failed"]
+    assert [each.result for each in shop.history.releases] == ["up", "up", "rolled back"]
     shop.roll_back()
     assert shop.image == "shop:2"
     shop.roll_back()
@@ -219,10 +219,10 @@ def test_the_list_says_what_has_changed_and_prints_no_secret(shop):
     lines = list(rollback.list_releases(shop.history))
     assert [line.partition(" UTC")[2] for line in lines if line.startswith("Release")] == [
         ": up, a rollback to 1, current",
-        ": failed",
+        ": rolled back",
         ": up",
     ]
-    assert {"    image: shop:1 → shop:broken", "    environment WORD: changed"} < set(lines)
+    assert "  web: image shop:broken, environment WORD, secrets token" in lines
     assert "hush" not in str(lines)
 
 
