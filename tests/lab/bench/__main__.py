@@ -16,6 +16,7 @@ from pathlib import Path
 
 from tests.lab.bench import (
     agent_load,
+    beside_compose,
     daily,
     edit_to_answer,
     measurements,
@@ -61,6 +62,10 @@ def measure_daily(lab: Lab, options: Options) -> Iterator[Table]:
 
 def measure_edit(lab: Lab, options: Options) -> Iterator[Table]:
     return edit_to_answer.measure(lab, options.image_mb, options.delay_ms, options.rounds)
+
+
+def measure_release(lab: Lab, options: Options) -> Iterator[Table]:
+    return beside_compose.measure(lab, options.rounds or 1)
 
 
 def measure_waits(lab: Lab, options: Options) -> Iterator[Table]:
@@ -122,6 +127,7 @@ def measure_thousand(lab: Lab, options: Options) -> Iterator[Table]:
 PARTS: Mapping[str, Callable[[Lab, Options], Iterator[Table]]] = {
     "daily": measure_daily,
     "edit": measure_edit,
+    "release": measure_release,
     "waits": measure_waits,
     "memory": measure_memory,
     "rest": measure_rest,
@@ -168,7 +174,9 @@ def measure(lab: Lab, options: Options) -> list[Table]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.bench", description=__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(PARTS)}")
-    parser.add_argument("--rounds", type=int, help="of daily, edit and waits; 0: waits only builds")
+    parser.add_argument(
+        "--rounds", type=int, help="of daily, edit, release and waits; 0: only build"
+    )
     parser.add_argument(
         "--delay-ms", type=int, nargs="+", default=[0, 50], help="round trips of links"
     )

@@ -49,7 +49,6 @@ ROUNDS = 5
 #: By default, a row starts no further round after this time.
 ROW_S = {SMALL: 6, TENTH: 0, LARGE: 2}
 COMMAND_S = 90
-PROOF_S = 10  # for which `deploy` watches the tasks before it calls them up
 
 #: Prints the exit code of the command $2, when it began and ended, and what it has used here.
 STOPWATCH = """
@@ -90,7 +89,6 @@ class Row:
     has_worked: Callable[[Side, str], bool]  # is given the command's output
     exit_codes: Sequence[int] = (Exit.OK,)
     is_repeatable: bool = True
-    proves_up: bool = False  # it includes PROOF_S
     ends_with_output: bool = False  # what it does afterwards is not timed
 
 
@@ -199,17 +197,17 @@ def _around_stack(
             compose and f"RELEASE={release} {compose} {docker}",
             lambda side, _: has(release, side),
             is_repeatable=False,
-            proves_up=bool(compose and release),
         )
 
     def is_unchanged(_: Side, said: str) -> bool:
-        return ": unchanged" in said or ("Running" in said and "Start" not in said)
+        is_ours = ": unchanged" in said or "No service changes." in said  # in 0.7.0, and later
+        return is_ours or ("Running" in said and "Start" not in said)
 
     deploy = f"deploy demo {stack}.yaml"
     unchanged = row("unchanged", "`deploy`, unchanged", "1", deploy)
     return [
         row("first", "`deploy`, new stack", "1", deploy),
-        replace(unchanged, has_worked=is_unchanged, is_repeatable=True, proves_up=False),
+        replace(unchanged, has_worked=is_unchanged, is_repeatable=True),
         *rows,
         row("update", "`deploy`, one service changed", "2", deploy),
         row("rollback", "`rollback`", "1", f"rollback demo {stack} --yes"),
@@ -388,10 +386,6 @@ def _processor_s(side: Side) -> float:
 
 
 def _add(table: Table, row: Row, column: str, clock_s: float) -> None:
-    times = {row.title: clock_s}
-    if row.proves_up:
-        times[f"{row.title}, less {PROOF_S} s"] = clock_s - (0 if column == DOCKER else PROOF_S)
-    for title, time_s in times.items():
-        table.rows.setdefault(title, {each: [] for each in COLUMNS})
-        table.add(title, column, time_s)
-        table.add_ratios(title, RATIOS)
+    table.rows.setdefault(row.title, {each: [] for each in COLUMNS})
+    table.add(row.title, column, clock_s)
+    table.add_ratios(row.title, RATIOS)

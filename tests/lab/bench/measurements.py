@@ -16,6 +16,7 @@ DOCUMENT = cluster.PROJECT / "docs/benchmarks.md"
 CAMPAIGNS_HEADING = "## Measured by campaigns"
 #: How the titles of the first tables begin.
 DAILY, EDITS, WAITS = "Daily commands", "From an edit to an answer", "Bootstrap and push"
+RELEASES = "A release beside Compose"
 OVER = " ÷ "  # in the title of a column with ratios
 
 INTRODUCTION = """# Benchmarks
@@ -29,7 +30,7 @@ Memory is given as RSS, or as Pss, which is lower because it divides shared page
 
 ```console
 sudo make bench                                # everything, in about an hour
-sudo make bench PARTS=daily                    # one part; or edit, waits, memory, rest, thousand
+sudo make bench PARTS=daily                    # or edit, release, waits, memory, rest, thousand
 sudo make bench PARTS=daily ROWS="ps logs" SIZES=small DELAY=50 ROUNDS=9
 ```
 """
@@ -73,7 +74,16 @@ The nodes' processor time includes their background work.
 One line of a large image changes, and a global service on three servers gets it, one node after \
 another. `nodeagent deploy` takes turns with `docker build`, `docker push` and \
 `docker stack deploy --detach=false`, which use Debian's `docker-registry` beside the nodes. Both \
-begin without an open SSH connection. The changed layer has 3 kB.
+begin without an open SSH connection. The changed layer has 3 kB. The laptop's Docker has \
+containerd's store.
+""",
+    RELEASES: """\
+`nodeagent deploy` takes turns with `docker compose up --wait`, on one machine and with one file. \
+The server needs a second to start, and its health check has Docker's default interval.
+
+For the outages, eight servers are updated at once, and each gets four requests a second through a \
+Caddy that does not retry. They differ in whether they have a health check, a volume that they \
+write to, and a handler for SIGTERM.
 """,
     WAITS: """\
 Four machines without Docker become three managers and a worker, using packages from a local \
