@@ -469,7 +469,7 @@ SAFEGUARDS: dict[str, Any] = {
     "taking back all that a failed release has changed": (
         "bad_release",
         "taken back, but this runs",
-        [(Deployment, "_take_back", lambda *_: None)],
+        [(Deployment, "_take_back", lambda *_, **__: None)],
     ),
     "the confirmation of the lock": (
         "deployment_is_suspended",
