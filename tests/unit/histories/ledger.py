@@ -151,9 +151,9 @@ class Ledger(Witness):
 
     def _check_taken_back(self, operator: Operator, file: str) -> None:
         """A service that was stopped stays so, and the database may be the same in both."""
-        running = set(self._last_seen[operator])
-        assert running <= set(self._wanted(file, {})), f"taken back, but this runs: {running}"
-        assert self._ran_before[operator] & set(self._wanted(file, {})) <= running
+        running, wanted = set(self._last_seen[operator]), set(self._wanted(file, {}))
+        needed = self._ran_before[operator] & wanted
+        assert needed <= running <= wanted, f"taken back, but this runs: {sorted(running)}"
 
     def _check_choice(self, operator: Operator) -> None:
         number = _named_number(operator)
