@@ -123,12 +123,13 @@ class Bench:
         with delayed_link.laptop_network(self.desktop.lab, round_trip_ms) as network:
             move = ("ip", "link", "set", interface, "netns", str(self.desktop.leader))
             host.run("nsenter", f"--net={network}", *move)
-            self.desktop.sh(
-                f"ip address add {delayed_link.LAPTOP_ADDRESS}/24 dev {interface}; "
-                f"ip link set {interface} up"
+            connect = (
+                f"ip address replace {delayed_link.LAPTOP_ADDRESS}/24 dev {interface}; "
+                f"ip link set {interface} up; curl -skm 2 https://{registry.ENDPOINT}/v2/"
             )
             self.desktop.cut()
             try:
+                host.wait_until(lambda: self.desktop.sh(connect), 60, "the delayed link")
                 yield
             finally:
                 self.desktop.heal()

@@ -76,6 +76,10 @@ another. `nodeagent deploy` takes turns with `docker build`, `docker push` and \
 `docker stack deploy --detach=false`, which use Debian's `docker-registry` beside the nodes. Both \
 begin without an open SSH connection. The changed layer has 3 kB. The laptop's Docker has \
 containerd's store.
+
+The service has a host port, so each node's old task stops first. That takes the Swarm over four \
+seconds for each node, with either program. The service has no health check, so `deploy` ends ten \
+seconds after the last task has started, and Docker's client after five.
 """,
     RELEASES: """\
 `nodeagent deploy` takes turns with `docker compose up --wait`, on one machine and with one file. \
