@@ -125,11 +125,12 @@ class Bench:
             host.run("nsenter", f"--net={network}", *move)
             connect = (
                 f"ip address replace {delayed_link.LAPTOP_ADDRESS}/24 dev {interface}; "
-                f"ip link set {interface} up; curl -skm 2 https://{registry.ENDPOINT}/v2/"
+                f"ip link set {interface} up; "
+                f"timeout 2 bash -c ': </dev/tcp/{registry.ENDPOINT.replace(':', '/')}'"
             )
             self.desktop.cut()
             try:
-                host.wait_until(lambda: self.desktop.sh(connect), 60, "the delayed link")
+                host.wait_until(lambda: self.desktop.sh(connect) == "", 60, "the delayed link")
                 yield
             finally:
                 self.desktop.heal()
