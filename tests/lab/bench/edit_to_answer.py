@@ -123,14 +123,12 @@ class Bench:
         with delayed_link.laptop_network(self.desktop.lab, round_trip_ms) as network:
             move = ("ip", "link", "set", interface, "netns", str(self.desktop.leader))
             host.run("nsenter", f"--net={network}", *move)
-            connect = (
-                f"ip address replace {delayed_link.LAPTOP_ADDRESS}/24 dev {interface}; "
-                f"ip link set {interface} up; "
-                f"timeout 2 bash -c ': </dev/tcp/{registry.ENDPOINT.replace(':', '/')}'"
+            self.desktop.sh(
+                f"ip address add {delayed_link.LAPTOP_ADDRESS}/24 dev {interface}; "
+                f"ip link set {interface} up"
             )
             self.desktop.cut()
             try:
-                host.wait_until(lambda: self.desktop.sh(connect) == "", 60, "the delayed link")
                 yield
             finally:
                 self.desktop.heal()

@@ -73,7 +73,8 @@ def _relay(first: int, second: int, delay_s: float) -> None:
             held.append((time.monotonic() + delay_s, other[tap], os.read(tap, MAX_FRAME_BYTES)))
         while held and held[0][0] <= time.monotonic():
             _, tap, frame = held.popleft()
-            os.write(tap, frame)
+            with contextlib.suppress(OSError):  # a device is down while it moves to a machine
+                os.write(tap, frame)
 
 
 def main(round_trip_ms: int) -> None:
