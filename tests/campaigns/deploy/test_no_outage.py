@@ -18,13 +18,20 @@ from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import served_releases
 from tests.lab.scenarios.published_ports import fetches, scan
-from tests.lab.scenarios.served_releases import CHECK, DNSRR, UNTIL_STOPPED, program, server
+from tests.lab.scenarios.served_releases import (
+    CHECK,
+    DNSRR,
+    NEVER_HEALTHY,
+    PER_S,
+    UNTIL_STOPPED,
+    UPDATES,
+    program,
+    server,
+)
 from tests.lab.scenarios.volumes import Owner
 
 pytestmark = pytest.mark.in_order
 CADDYFILE = pages.printed("https.md", "lb_try_duration 30s").replace("shop.example.com", ":80")
-UPDATES, PER_S = 10, 20
-NEVER_HEALTHY = program("sleep 3; echo no such table; exit 1", healthcheck=CHECK)
 
 
 @pytest.fixture(scope="module")

@@ -29,6 +29,10 @@ def edit(file: Path, old: str, new: str) -> None:
     file.write_text(text.replace(old, new))
 
 
+def last_password(reader: Developer) -> str:
+    return (reader.laptop.home / ".env").read_text().split()[-1].removeprefix("DB_PASSWORD=")
+
+
 def test_the_first_deployment_pulls_from_a_private_registry(reader: Developer) -> None:
     reader.follow_until("# compose.yaml")
     assert reader.served_version() == "1.0"
@@ -58,12 +62,20 @@ def test_an_image_is_built_and_deployed_without_the_clusters_keys(reader: Develo
 def test_the_password_in_the_env_file_becomes_a_secret(
     reader: Developer, machines: dict[str, Machine]
 ) -> None:
-    reader.follow_until("pg_dump --format")
-    password = (reader.laptop.home / ".env").read_text().strip().removeprefix("DB_PASSWORD=")
+    reader.follow_until("new=")
+    password = last_password(reader)
     assert reader.in_container("shop_web", "cat /run/secrets/db_password") == password
     assert reader.query("SELECT current_user") == "shop"
     assert password not in machines["server1"].sh("docker service inspect shop_web shop_db")
     reader.laptop.must("git check-ignore .env")
+
+
+def test_the_password_is_changed(reader: Developer) -> None:
+    old = last_password(reader)
+    reader.follow_until("pg_dump --format")
+    assert reader.in_container("shop_web", "cat /run/secrets/db_password") == last_password(reader)
+    assert last_password(reader) != old
+    assert reader.query("SELECT current_user") == "shop"
 
 
 @pytest.mark.usefixtures("old_database")
@@ -141,7 +153,7 @@ def test_the_workflow_deploys_an_image_that_nodes_can_pull_after_the_job(
     runner.must(f"git clone --quiet {home} . && test ! -e demo/secrets.json -a ! -e .env")
     context = {
         "secrets.SSH_KEY": (home.parent / "key").read_text(),
-        "secrets.DB_PASSWORD": (home / ".env").read_text().strip().removeprefix("DB_PASSWORD="),
+        "secrets.DB_PASSWORD": last_password(reader),
     }
     _checkout, _install, *steps = job["steps"]
     for step in steps:

@@ -26,6 +26,7 @@ CHECK = {"test": "wget -qO- 127.0.0.1:8080"}  # with Docker's default interval
 DNSRR = {"endpoint_mode": "dnsrr"}
 UNTIL_STOPPED = "trap 'exit 0' TERM; wait"
 Service = dict[str, Any]
+UPDATES, PER_S = 10, 20  # in a test that no request fails
 
 
 class Answer(NamedTuple):
@@ -46,6 +47,9 @@ def new_cluster(lab: Lab, home: Path, machines: Mapping[str, int]) -> Iterator[O
 def program(script: str, **keys: Any) -> Service:
     command = ["sh", "-c", script.replace("$", "$$")]
     return {"image": images.BOX_IMAGE, "command": command, "deploy": DNSRR, **keys}
+
+
+NEVER_HEALTHY = program("sleep 3; echo no such table; exit 1", healthcheck=CHECK)
 
 
 def server(answer: str, *, handles_sigterm: bool = True, then: str = "", **keys: Any) -> Service:
