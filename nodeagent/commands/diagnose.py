@@ -416,7 +416,7 @@ def explain_service(cluster: RemoteCluster, word: str) -> str:
     reports = diagnose.diagnose_all(cluster, options=())
     took_s = cluster.clock.monotonic() - began
     reports = diagnose.with_servers_advice(cluster, reports, word)
-    verdict = diagnose.judge_cluster_service(diagnose.without_waiting(reports), word)
+    verdict = diagnose.judge_cluster_service(diagnose.for_failed_command(reports), word)
     if verdict.outcome not in ("fail", "warn"):
         return ""
     command = shell_command("nodeagent", "diagnose", cluster.directory.path, word)

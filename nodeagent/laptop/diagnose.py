@@ -206,16 +206,24 @@ def with_service_notes(
     return _parse_report(report.data | {"checks": rows})
 
 
-def without_waiting(reports: ClusterReports) -> ClusterReports:
-    """Return the reports with each fault of a service as a failure, even if it is still new."""
+def for_failed_command(reports: ClusterReports) -> ClusterReports:
+    """Return the reports with each fault of a service as a failure, even if it is still new.
 
-    def as_failure(result: Result) -> Result:
-        is_new_fault = result.status == "converging" and result.finding and result.finding.service
-        return replace(result, status="fail") if is_new_fault else result
+    They say nothing about releases. The command may roll back next, and then says what runs.
+    """
+
+    def adapt(result: Result) -> Result:
+        finding = result.finding
+        if finding is None or not finding.service:
+            return result
+        fix = tuple(each for each in finding.fix if not str(each).startswith("nodeagent rollback "))
+        status = "fail" if result.status == "converging" else result.status
+        return replace(result, status=status, finding=replace(finding, fix=fix))
 
     by_machine = dict(reports.by_machine)
     for machine, report in reports.answers.items():
-        verdict = replace(report.verdict, results=tuple(map(as_failure, report.verdict.results)))
+        results = [each for each in report.verdict.results if each.check.id != "use.releases"]
+        verdict = replace(report.verdict, results=tuple(map(adapt, results)))
         by_machine[machine] = replace(report, verdict=verdict)
     return replace(reports, by_machine=by_machine)
 

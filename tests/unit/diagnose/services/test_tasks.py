@@ -137,6 +137,8 @@ def test_a_failed_deployment_is_explained_without_waiting(
     report = json.loads(capfd.readouterr().out)
     [row] = [each for each in report["checks"] if each["status"] == "fail"]
     row["status"] = report["verdict"]["outcome"] = "converging"
+    row |= {"fix": ["nodeagent rollback demo shop  # on your computer"], "commands": []}
+    report["checks"].append(row | {"id": "use.releases", "cause": "stack shop is mixed"})
     server = Target(name="server1", ssh="server1", address="", role="server")
     by_machine: dict[Target, Any] = {server: laptop_diagnose.parse_report_of(server, report)}
     reports = laptop_diagnose.ClusterReports(by_machine, ClusterStatus(""))
@@ -144,7 +146,7 @@ def test_a_failed_deployment_is_explained_without_waiting(
     explain_service(Mock(clock=FakeClock()), word)
     said = capfd.readouterr().out
     assert said.partition(" ")[0] == expected
-    assert "WAITING" not in said
+    assert [each for each in ("WAITING", "nodeagent rollback", "mixed") if each in said] == []
 
 
 FAILURE = failing("worker2")["meant.services"]["failures"][0]["failure"]
