@@ -42,6 +42,10 @@ def refuse_compose_command(name: str, words: Sequence[str]) -> None:
         "up": ["To deploy the project, and wait until it is up, run:", command("deploy")],
         "start": ["To start the project's stopped services, deploy it:", command("deploy")],
         "stop": ["To stop a service, deploy the project without its replicas:", stop],
+        "scale": [
+            "To scale a service until its next deployment, run:",
+            command("deploy", *(f"--scale={each}" for each in names or ["SERVICE=N"])),
+        ],
         "build": ["To build the images and deploy them, run:", command("deploy", "--build")],
         "pull": ["To deploy the newest images, run:", command("deploy", "--pull")],
         "down": [*undeploy],

@@ -60,7 +60,6 @@ COMMANDS_FOR_A_CLUSTER = {
 }
 #: Commands that people expect here, and the Docker command that does the job.
 DOCKER_COMMANDS = {
-    "nodeagent scale": "docker service scale SERVICE=N",
     "nodeagent secrets set": "docker secret create NAME FILE",
 }
 

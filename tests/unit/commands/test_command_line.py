@@ -94,6 +94,7 @@ def test_a_command_stays_on_this_machine(files, line):
         (DEMO, "up -d", "nodeagent deploy"),
         (DEMO, "start web", "nodeagent deploy"),
         (DEMO, "stop -t 5 demo web db", "nodeagent deploy demo --scale=web=0 --scale=db=0"),
+        (DEMO, "scale demo web=3", "nodeagent deploy demo --scale=web=3"),
         (DEMO, "build", "nodeagent deploy --build"),
         (DEMO, "pull", "nodeagent deploy --pull"),
     ],

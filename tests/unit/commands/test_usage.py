@@ -307,14 +307,5 @@ def test_logs_takes_a_name_before_or_after_its_options(words: str) -> None:
     assert make_parser(["logs"]).parse_args(words.split()).name == "web"
 
 
-@pytest.mark.parametrize(
-    ("words", "docker_command"),
-    [
-        ("scale demo web=3", "docker service scale SERVICE=N"),
-        ("secrets set password", "docker secret create NAME FILE"),
-    ],
-)
-def test_a_task_of_docker_points_to_its_command(
-    words: str, docker_command: str, capsys: Out
-) -> None:
-    assert docker_command in error_line(words, capsys)
+def test_a_task_of_docker_points_to_its_command(capsys: Out) -> None:
+    assert "docker secret create NAME FILE" in error_line("secrets set password", capsys)
