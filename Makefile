@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 READY := $(VENV)/.ready-$(shell cat setup.cfg pyproject.toml | sha256sum | cut -c1-12)
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lint test test-unit test-core journeys campaign bench tried tried-gate demo demo-down enter pictures dist docs schema reference diagnose-docs examples lock golden clean
+.PHONY: help venv lint test test-unit test-core journeys campaign bench tried tried-gate demo demo-down enter pictures dist docs schema reference examples lock golden clean
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r name what; do \
@@ -45,7 +45,7 @@ journeys: venv  ## the rest of the gate: all other journeys, and the slow contra
 	$(BIN)/pytest -m full -n 0 tests/journeys/readme
 	$(BIN)/pytest -m full $(STREAMS) 3 tests/contract tests/journeys --ignore=tests/journeys/readme
 
-campaign: venv  ## one of docs/campaigns.md, up to 45 minutes: make campaign NAME=crashes (needs root)
+campaign: venv  ## see tests/campaigns/README.md: make campaign NAME="deploy jobs", or NAME=all (needs root)
 	@$(BIN)/python -m tests.campaigns $(NAME)
 
 bench: venv  ## measure: docs/benchmarks.md (needs root; an hour, or less: make bench PARTS=daily DELAY=50 ROUNDS=1)
@@ -53,7 +53,7 @@ bench: venv  ## measure: docs/benchmarks.md (needs root; an hour, or less: make 
 		$(if $(ROWS),--rows $(ROWS)) $(if $(SIZES),--sizes $(SIZES))
 
 tried: venv  ## docs/tested-versions.md: each kind of machine as a node (needs root; see tests/lab/rig/versions.py)
-	NODEAGENT_TRIED=write $(BIN)/pytest -n 0 tests/campaigns/engines/test_each_engine.py tests/campaigns/rented_machines
+	NODEAGENT_TRIED=write $(BIN)/pytest -n 0 tests/campaigns/engines/test_each_engine.py
 
 tried-gate: venv  ## the gate on the programs of tests/lab/rig/versions.py, for docs/tested-versions.md (needs root)
 	.ci/run
@@ -83,11 +83,8 @@ docs: venv  ## build/docs/: the pages of docs/ as a site; a link that leads nowh
 schema: venv  ## write docs/node.schema.json
 	$(BIN)/nodeagent schema > docs/node.schema.json.new && mv docs/node.schema.json.new docs/node.schema.json
 
-reference: venv  ## write docs/spec.md, commands.md and compose-keys.md again, from the program
+reference: venv  ## write docs/spec.md, commands.md and compose.md again, from the program
 	$(BIN)/python -m tools.reference
-
-diagnose-docs: venv  ## write docs/diagnose/README.md, the list of all checks
-	$(BIN)/python -m tools.list_checks
 
 examples: venv  ## write cloud-init/*.example.yaml again, from cloud-init/cluster.example.yaml
 	$(BIN)/python -m tools.render_examples

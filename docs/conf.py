@@ -15,7 +15,6 @@ html_static_path = ["site"]
 html_css_files = ["narrow.css"]
 html_js_files = ["columns.js"]
 myst_heading_anchors = 3  # as GitHub makes them
-suppress_warnings = ["toc.not_included"]  # a check's page is found in the list of checks
 
 # A block with prompts gives its commands alone, and one of text is output: it has no button.
 copybutton_prompt_text = "$ "

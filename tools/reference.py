@@ -1,4 +1,4 @@
-"""Generates the parts of spec.md, commands.md and compose-keys.md between BEGIN and END."""
+"""Generates the parts of spec.md, commands.md and compose.md between BEGIN and END."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SAFETY_OPTIONS = {
     "--yes": "Do not ask for confirmation. Without it, these commands ask on a terminal "
     "before a disruptive or irreversible change.",
 }
-#: The headings of docs/compose-keys.md, with the top-level keys that belong to each.
+#: The headings of docs/compose.md, with the top-level keys that belong to each.
 COMPOSE_PARTS = {
     "Top-level keys": ("", "include"),
     "Keys of a service": ("services",),
@@ -144,7 +144,7 @@ def compose_keys() -> str:
     """Return a table for each part of a Compose file. Keys with the same rule share a row."""
     tables = []
     for title, prefixes in COMPOSE_PARTS.items():
-        rows = [f"## {title}\n", "| key | outcome | details |", "|---|---|---|"]
+        rows = [f"### {title}\n", "| key | outcome | details |", "|---|---|---|"]
         for pattern, rules in KEYS.items():
             if pattern.partition(".")[0] in prefixes:
                 rows += compose_rows(pattern.removeprefix("services.*").replace(".*", ""), rules)
@@ -166,7 +166,7 @@ def compose_rows(parent: str, rules: Mapping[str, Rule]) -> Iterator[str]:
 
 PAGES: Mapping[str, Callable[[], str]] = {
     "commands.md": commands,
-    "compose-keys.md": compose_keys,
+    "compose.md": compose_keys,
     "spec.md": keys,
 }
 

@@ -13,7 +13,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 INSTALL_LINE = 'curl -fsSL "$release/install.sh" | sudo sh -s -- "$release"'
-READ_UPGRADING = 'Before you upgrade a cluster, read "Upgrading" at the end.'
 NOTES = """\
 # nodeagent {version}
 
@@ -60,16 +59,7 @@ def notes(version: str, changelog: str) -> str:
     changes = re.sub(r"^### ", "## ", section[1].strip(), flags=re.MULTILINE)
     # A relative link would be broken on the release page, so name the file instead.
     changes = re.sub(r"\[([^]]+)\]\((?!https?://)([^)#]+)[^)]*\)", r"\1 (`\2`)", changes)
-    return NOTES.format(version=version, install_line=INSTALL_LINE, changes=upgrading_last(changes))
-
-
-def upgrading_last(changes: str) -> str:
-    """Move the changelog's section "Upgrading" to the end, after the new features."""
-    upgrading = re.search(r"^## Upgrading\n.*?(?=^## )", changes, re.MULTILINE | re.DOTALL)
-    if upgrading is None:
-        return changes
-    others = changes.replace(upgrading[0], "")
-    return f"{READ_UPGRADING}\n\n{others}\n\n{upgrading[0].strip()}"
+    return NOTES.format(version=version, install_line=INSTALL_LINE, changes=changes)
 
 
 def write(directory: Path, version: str) -> None:

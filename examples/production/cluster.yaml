@@ -1,4 +1,4 @@
-# The cluster file for docs/production-example.md. All keys are listed in docs/spec.md.
+# The cluster file for docs/recipes.md#a-production-cluster. All keys are listed in docs/spec.md.
 cluster: prod
 servers: 3              # one server can be down for an update, a reboot or a failure
 address: 10.10.0.0/16   # your private network; on droplets: metadata:private

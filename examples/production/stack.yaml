@@ -1,4 +1,4 @@
-# The stack for docs/production-example.md.
+# The stack for docs/recipes.md#a-production-cluster.
 # With dnsrr, a service's name resolves to its healthy tasks, without a virtual IP.
 name: site
 

@@ -7,7 +7,7 @@ Both steps start from the observed state, so they can continue where an earlier 
 - The key `nodes/NODE/leaving` in Consul records the progress, for this node and for the servers.
 
 The shared plan functions return None if they have nothing left to do. A step calls them in order,
-and uses the first plan. See `docs/decisions/0016-leaving-by-what-is-there.md`.
+and uses the first plan. See `docs/decisions.md#leaving`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Lays out all tables. docs/decisions/0019 says why no library does."""
+"""Lays out all tables. docs/decisions.md#time-and-memory says why no library does."""
 
 from __future__ import annotations
 

@@ -142,12 +142,14 @@ def _step_states(files: Files) -> list[str]:
 
 # -- `--list` and `--explain`
 
-PAGES_DIRECTORY = Path(__file__).parents[1] / "data" / "diagnose"  # one page for each check id
+CHECKS_PAGE = Path(__file__).parents[1] / "data" / "checks.md"  # a section for each check id
 
 
 def check_page(check: Check) -> str:
-    """Return a check's page: why it matters, its limits, and what a finding's advice omits."""
-    return (PAGES_DIRECTORY / f"{check.id}.md").read_text("utf-8")
+    """Return a check's text: why it matters, its limits, and what a finding's advice omits."""
+    section = CHECKS_PAGE.read_text("utf-8").partition(f"\n### {check.id}\n")[2]
+    text = section.partition("\n#")[0]
+    return f"# {check.id}\n{text.rstrip()}\n"
 
 
 def check_list() -> str:

@@ -213,7 +213,7 @@ class Check:
     not found, it raises NotKnownError, or its source raises HostError.
     """
 
-    id: str  # `host.net.route`; its page is docs/diagnose/ID.md
+    id: str  # `host.net.route`; docs/checks.md has its section
     layer: str  # one of LAYERS
     description: str  # what is true of a healthy node: one line for --list
     judge: Callable[[Facts], Iterable[Finding]]

@@ -2,7 +2,7 @@
 
 A file of a few hundred bytes can stand for gigabytes through YAML's aliases, and PyYAML needs
 minutes for a few megabytes. So nothing else loads YAML, and a parser of another format counts what
-it reads with a `ValueCounter`. docs/cluster-directory.md lists the limits on size, nesting and
+it reads with a `ValueCounter`. docs/commands.md lists the limits on size, nesting and
 number of values.
 """
 

@@ -291,8 +291,8 @@ class Consul:
     )
     image: str = spec_key(
         value_types.IMAGE,
-        "the Consul image. `bootstrap` and `user-data` write it into each node's spec. A "
-        f"node.yaml without this key uses `{FIRST_CONSUL_IMAGE}`",
+        "the Consul image. The default is for a cluster file. In a handwritten node.yaml, set it "
+        f"explicitly, or the node runs `{FIRST_CONSUL_IMAGE}` as the first release did",
         FIRST_CONSUL_IMAGE,
         documented_default=NEW_CONSUL_IMAGE,
     )

@@ -241,9 +241,9 @@ def test_the_notes_have_the_line_and_this_versions_changes() -> None:
     notes = release_page.notes("1.0", changelog)
     assert f"\n{release_page.INSTALL_LINE}\n" in notes
     assert notes.endswith(
-        f'-1.0-py3-none-any.whl"`.\n\n{release_page.READ_UPGRADING}\n\n'
-        "## Added\nnew\n\n## Fixed\nold\n\n"
-        "## Upgrading\nSee that (`docs/a.md`) and [this](https://example.com/).\n"
+        '-1.0-py3-none-any.whl"`.\n\n'
+        "## Upgrading\nSee that (`docs/a.md`) and [this](https://example.com/).\n\n"
+        "## Added\nnew\n\n## Fixed\nold\n"
     )
     assert release_page.notes("0.9", changelog).endswith('.whl"`.\n\nearlier\n')
     with pytest.raises(SystemExit, match=r"has no section for 1\.1: add"):

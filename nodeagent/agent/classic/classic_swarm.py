@@ -6,7 +6,7 @@ the System Engine (Swarm 1.2.9). Each Engine keeps its overlay networks in Consu
 The managers elect a primary through a lock in Consul, whose value identifies the primary. A manager
 can be wrong about that: a restarted manager is blocked by its own old lock, and a manager that was
 cut off can still believe that it is the primary. So its report is compared with the lock, and a
-mismatch is fixed after a grace period (the *_GRACE_S below). `docs/decisions/0013-classic-swarm.md`
+mismatch is fixed after a grace period (the *_GRACE_S below). `docs/decisions.md#classic-swarm`
 has the reasons.
 """
 

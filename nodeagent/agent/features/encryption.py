@@ -5,7 +5,7 @@ boot, before the Engine starts. The step `ports` adds the rule that drops overla
 outside the tunnel. On a server, this step also runs `encryption_coordinator.py`, which writes the
 record.
 
-docs/decisions/0029-encryption.md explains the design.
+docs/decisions.md#encryption explains the design.
 """
 
 from __future__ import annotations

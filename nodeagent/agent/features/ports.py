@@ -10,7 +10,8 @@ Depending on the spec, the rules:
   the tunnel;
 - keep the containers of a rehearsal from reaching other machines (isolation.py).
 
-If no rule is needed, none of the files exists. docs/decisions/0025 explains the design.
+If no rule is needed, none of the files exists. docs/decisions.md#the-port-filter explains the
+design.
 """
 
 from __future__ import annotations

@@ -79,7 +79,8 @@ SYSTEM_ENGINE = "the System Engine"
 # replaced after its start. It then denies every request to reload them.
 OUTDATED_KEYS = "Consul's keys"
 # How long Consul or the System Engine may hang before it is restarted. By then a request that
-# depends on no other node has failed ten times in a row, each after 10 s (docs/decisions/0018).
+# depends on no other node has failed ten times in a row, each after 10 s
+# (docs/decisions.md#hanging-daemons).
 HANG_GRACE_S = 180.0
 OUTDATED_KEYS_GRACE_S = 20.0
 

@@ -226,7 +226,7 @@ def _security_settings(directory: str) -> dict[str, Any]:
     """Return the TLS and ACL settings, which keep non-members out and limit members by token.
 
     Keys and tokens are in keys.json. Connect is off, so there is no second CA that could issue
-    certificates (docs/decisions/0007).
+    certificates (docs/decisions.md#workers-certificates).
     """
     return {
         "verify_incoming": True,

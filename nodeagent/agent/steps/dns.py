@@ -11,7 +11,8 @@ environment, and makes sure that the right program listens there:
   other names, so clients try the next server; from 1.17 on, it forwards them.
 
 Other machines get no answer, because routing rules prohibit the route back to them.
-docs/decisions/0009 has the reasons. `undo` restores each of the owner's files byte for byte.
+docs/decisions.md#the-dns-address has the reasons. `undo` restores each of the owner's files byte
+for byte.
 
 `parse_nameservers` and `is_resolved_configured` take the texts of /etc/resolv.conf and
 /etc/nsswitch.conf, and have no side effects. `diagnose` uses them too, on the files that its probes

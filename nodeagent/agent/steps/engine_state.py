@@ -375,7 +375,7 @@ def plan_network_database_reset(
     bridges in the database and never starts again. 27.5.1 has fixed this, and 20.10 recovers
     automatically. Without the database, the Engine creates a new one with only its built-in
     networks. So the file is renamed only if it contains none of the owner's networks, and it is
-    never deleted. docs/decisions/0012-the-network-database-is-renamed.md explains how running two
+    never deleted. docs/decisions.md#the-network-database explains how running two
     Engines causes this.
     """
     restart = RestartUnit(paths.ENGINE_UNIT, "its network database was moved away")

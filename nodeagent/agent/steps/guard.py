@@ -3,8 +3,8 @@
 Any program that reaches the service can read this node's user-data, with the cluster's keys.
 Routing rules keep containers away. `nodeagent-guard.service` sets them at every boot, before any
 Engine starts. This step enables and starts that unit, and restarts it if a rule is gone; the agent
-is woken as soon as one is removed. docs/decisions/0006 explains why this is not done with a
-firewall, and what is not covered.
+is woken as soon as one is removed. docs/decisions.md#the-metadata-block explains why this is not
+done with a firewall, and what is not covered.
 """
 
 from __future__ import annotations

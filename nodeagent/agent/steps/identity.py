@@ -3,7 +3,7 @@
 A disk that was copied from a member, by a snapshot or an image, contains that member's state: its
 node id in Consul and its certificate in the Swarm. The copy must not act as that member. So every
 node keeps an `IdentityRecord` in identity.json, and compares it with the machine that it runs on
-(docs/decisions/0014).
+(docs/decisions.md#new-addresses-and-copied-disks).
 
 This step only detects a copy, and stops the daemons that use the copied state. That state is moved
 away at boot, before any daemon starts, by nodeagent-identity.service (agent/boot.py). `diagnose`

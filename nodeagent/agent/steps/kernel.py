@@ -6,7 +6,8 @@ the machine: at most once ever, and never while that would harm a Swarm.
 
 A node also works without accounting, so this step never blocks. If accounting cannot be turned on,
 the step is done, with the reason in its summary. Without GRUB, the summary says what the user has
-to change. docs/decisions/0010 describes how kernels and distributions treat the parameters.
+to change. docs/decisions.md#memory-accounting describes how kernels and distributions treat the
+parameters.
 """
 
 from __future__ import annotations
@@ -54,7 +55,8 @@ RASPBERRY_PI_COMMAND_LINES = (
 
 # GRUB's configuration is a shell script, and this file is read last. It also removes parameters
 # that turn accounting off: Debian's current kernels, like all unpatched ones, do not know
-# cgroup_enable=, so nothing overrides a cgroup_disable= there (docs/decisions/0010).
+# cgroup_enable=, so nothing overrides a cgroup_disable= there
+# (docs/decisions.md#memory-accounting).
 DROP_IN = rf"""# Put here by nodeagent, for kernel.memory_accounting in {paths.SPEC}.
 nodeagent_allow() {{
     printf ' %s ' "$*" | sed -E 's/( cgroup_disable=[^ ]*)\bmemory\b/\1/g

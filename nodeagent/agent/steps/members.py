@@ -18,7 +18,7 @@ The problems that this step sees belong to other nodes, so after an error its ow
 and the step is retried. Root on a worker must not be able to have other nodes promoted, demoted or
 removed: hostnames and registrations count only if `MembersState.is_at_node_address` confirms them.
 
-The reasons are in `docs/decisions/0015-who-is-gone.md`.
+The reasons are in `docs/decisions.md#dead-nodes`.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ ZFS or a script mounts are known from `paths.DISKS`, where a node records which 
 on. That file is in /etc, because `paths.STATE` can be on the missing disk.
 
 A node that has its data is never delayed, whatever fstab contains. The reasons are in
-docs/decisions/0021-a-disk-that-is-away.md.
+docs/decisions.md#a-missing-disk.
 """
 
 from __future__ import annotations

@@ -578,8 +578,9 @@ def _join_lock_session(spec: NodeSpec, state: NativeState, max_holders: int = 1)
 def _rejoin_at_new_address(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan:
     """Leave the Swarm and rejoin it, because the Engine advertises the machine's old address.
 
-    A manager's Engine cannot be given a new address (docs/decisions/0014). Its old entry counts in
-    the managers' quorum until it is demoted, so the others need a quorum without it.
+    A manager's Engine cannot be given a new address
+    (docs/decisions.md#new-addresses-and-copied-disks). Its old entry counts in the managers' quorum
+    until it is demoted, so the others need a quorum without it.
     """
     reason = f"this machine's address was {swarm.address} and is {state.address} now"
     if not spec.is_server:

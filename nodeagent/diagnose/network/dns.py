@@ -1,6 +1,6 @@
 """Checks that names resolve on this machine, and that queries for Consul's domain reach Consul.
 
-docs/service-discovery.md describes which server is queried for which name.
+docs/network.md#service-discovery describes which server is queried for which name.
 """
 
 from __future__ import annotations

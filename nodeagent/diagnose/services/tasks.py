@@ -1,8 +1,8 @@
 """The checks `use.tasks` and `use.replaced`: whether services run as their specs require.
 
 A manager reads the Swarm, and any other node reads the servers' record in Consul.
-docs/service-checks.md describes both. failing.py is imported only if a service has to be
-explained.
+docs/troubleshooting.md#an-application-is-down describes both. failing.py is imported only if a
+service has to be explained.
 """
 
 from __future__ import annotations

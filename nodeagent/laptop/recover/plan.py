@@ -29,7 +29,7 @@ from nodeagent.shared.records.recovery_records import (
 )
 
 Tasks = dict[Target, RecoveryTask]  # they run at the same time
-COPIED_DISK_PAGE = "docs/recover-by-hand.md#continue-from-a-copied-disk"
+COPIED_DISK_PAGE = "docs/restore.md#continue-from-a-copied-disk"
 
 
 @frozen_dataclass

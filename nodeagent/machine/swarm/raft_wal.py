@@ -7,8 +7,8 @@ The Swarm's state is its newest snapshot plus the later entries of the write-ahe
 entry is one transaction, so wherever reading stops, the result is a state that the Swarm has had.
 
 The formats are etcd's (server/storage/wal, server/etcdserver/api/snap) with swarmkit's encryption
-(manager/state/raft/storage, manager/deks.go). docs/decisions/0024 explains why the files are not
-simply copied. All functions raise OSError and ValueError.
+(manager/state/raft/storage, manager/deks.go). docs/decisions.md#cluster-backups explains why the
+files are not simply copied. All functions raise OSError and ValueError.
 """
 
 from __future__ import annotations

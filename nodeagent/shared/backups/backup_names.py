@@ -2,7 +2,7 @@
 
 A file's name consists of the cluster's name, the time, and the start of the file's SHA-256.
 
-Each machine has its own repository. docs/recover-by-hand.md shows how to derive a password
+Each machine has its own repository. docs/restore.md shows how to derive a password
 with openssl, so the derivation of names and passwords must never change.
 """
 

@@ -42,7 +42,7 @@ class SwarmRecord:
 
     So only one of the competing servers wins, and any server can continue after an interruption
     between two phases. After `published`, the id changes only if most servers are managers of
-    another Swarm (see `docs/decisions/0001-swarm-id-is-permanent-once-published.md`).
+    another Swarm (see `docs/decisions.md#the-swarms-id`).
     """
 
     phase: Phase

@@ -1,7 +1,7 @@
 """The records of volume backups and restores, in Consul's KV store and in a node's files.
 
 A *volume* is a named volume, or the source of a bind mount, whose name is then its absolute path.
-All times are in seconds since 1970. docs/decisions/0028-volumes.md describes who writes each
+All times are in seconds since 1970. docs/decisions.md#volumes describes who writes each
 record.
 """
 

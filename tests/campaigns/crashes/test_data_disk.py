@@ -25,6 +25,7 @@ from tests.lab.rig.lab import Lab, Machine
 from tests.lab.rig.machine import STATE_VOLUME
 from tests.lab.rig.pages import printed
 
+PAGE = "troubleshooting.md#a-missing-or-lost-disk"
 NODES = {"server-d1": "10.10.3.61", "worker-d1": "10.10.3.71", "worker-d2": "10.10.3.72"}
 FLAVOURS = {"native": "trixie", "classic": "classic"}
 
@@ -111,14 +112,14 @@ def mount_over_a_container(machine: Machine, mount: str) -> None:
 
 
 def lose_disk(server: Machine, machine: Machine) -> None:
-    """As docs/docker-engine.md says, it joins as a new node, with the labels of the old one."""
+    """As docs/troubleshooting.md says, it joins as a new node, with the labels of the old one."""
     old_id = cluster.swarm(machine)["NodeID"]
     machine.kill()
     disk_of(machine).unlink()
     machine.boot()
     assert "remove it from /etc/fstab" in wait_identity(machine, "blocked")["fix"]
-    machine.sh(f": >/etc/fstab; {printed('docker-engine.md', 'daemon-reload')}")
-    give_up = printed("docker-engine.md", "rm /etc")
+    machine.sh(f": >/etc/fstab; {printed(PAGE, 'daemon-reload')}")
+    give_up = printed(PAGE, "rm /etc")
 
     def still_asks() -> bool | Waiting:
         fix = wait_identity(machine, "blocked")["fix"]
@@ -134,7 +135,7 @@ def lose_disk(server: Machine, machine: Machine) -> None:
 
 
 def move_data(machine: Machine, node_id: str) -> None:
-    """As docs/docker-engine.md says, and the node stays the same one."""
+    """As docs/settings.md says, and the node stays the same one."""
     old, new = f"{MOUNT_POINT}/docker", "/var/lib/docker/moved"
     machine.sh(
         "nodeagent pause to move data; systemctl stop docker.socket docker; "

@@ -164,7 +164,7 @@ def test_the_page_as_it_is_printed(shop):
     laptop = shop.laptop
     started: list[Background] = []
     reader = Reader(replace(laptop, typed_before="export PGPASSWORD=hush\n"), [], 0)
-    for step in pages.steps(pages.DOCS / "applications.md"):
+    for step in pages.steps("applications.md"):
         if isinstance(step, pages.File):
             (laptop.home / step.name).write_text(step.text)
         elif "--follow" in step.text or " tunnel " in step.text:

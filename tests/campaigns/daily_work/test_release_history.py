@@ -42,7 +42,7 @@ PSQL = "psql --host 127.0.0.1 --port 15433 --username app -At --command"
 
 
 def on_page(words: str) -> str:
-    return pages.printed("rollback.md", words).strip()
+    return pages.printed("deploy.md", words).strip()
 
 
 def database_node(owner):
@@ -94,7 +94,7 @@ def test_a_bad_release_is_rolled_back_after_a_move(owner):
 
 
 def test_the_releases_are_listed_without_secrets_and_are_in_the_backup(owner):
-    said = owner.laptop.must(on_page("--list"))
+    said = owner.laptop.must(on_page("shop --list"))
     assert re.findall(r"UTC: (\w+)", said) == ["up", "up", "rolled", "up", "up"]
     assert "hush" not in said
     [file] = re.findall(r"\S+\.backup", owner.laptop.must("nodeagent backup demo --now"))[:1]

@@ -31,7 +31,7 @@ from tests.lab.scenarios.served_releases import (
 from tests.lab.scenarios.volumes import Owner
 
 pytestmark = pytest.mark.in_order
-CADDYFILE = pages.printed("https.md", "lb_try_duration 30s").replace("shop.example.com", ":80")
+CADDYFILE = pages.printed("recipes.md", "lb_try_duration 30s").replace("shop.example.com", ":80")
 
 
 @pytest.fixture(scope="module")
@@ -85,6 +85,7 @@ def test_a_bad_release_fails_no_request_and_is_taken_back(owner: Owner) -> None:
     assert set(texts(answers)) == {"v10"}
     assert said.endswith("Stack shop runs release 11, as before.\nexit 3")
     assert said.count("no such table") == 1
+    assert "nodeagent rollback" not in said
     inspect = "docker service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Env}} shop_worker"
     assert owner["server1"].sh(inspect) == "[RELEASE=10]"
     assert "No service changes." in owner.laptop.must(command(owner, 10))

@@ -1,1 +1,1 @@
-"""docs/deploy.md and the pages that continue its example, as they are printed."""
+"""docs/deploy.md and the recipes that continue its example, as they are printed."""

@@ -32,16 +32,17 @@ BUILDER = f"192.0.2.{NUMBERS['builder']}"
 IMAGE = f"{registry.ENDPOINT}/example/shop"
 TOKENS = {"reader": "readers-token"}  # the passwords of the registry's accounts
 _OWN_NAMES = {"ghcr.io": registry.ENDPOINT, "old.example.com": BUILDER}
-#: Each page builds on those before it. manual_and_build/test_production.py follows second-site.md.
-_PAGES = (
-    "deploy.md",
-    "own-images.md",
-    "secrets.md",
-    "import-database.md",
-    "database-migrations.md",
-    "cron-jobs.md",
-    "upgrade-postgresql.md",
-    "github-actions.md",
+#: Each section builds on those before it.
+_SECTIONS = (
+    "deploy.md#deploy-a-stack",
+    "compose.md#fix-a-file-without-editing-it",
+    "deploy.md#build-your-own-images",
+    "deploy.md#secrets-and-env",
+    "recipes.md#import-a-database",
+    "deploy.md#migrations-and-other-jobs",
+    "recipes.md#run-a-cron-job",
+    "recipes.md#upgrade-postgresql",
+    "recipes.md#deploy-from-github-actions",
 )
 
 #: The stand-in for the reader's application. It has psql and BusyBox, and declares no volume.
@@ -143,12 +144,11 @@ def make_computer(lab: Lab, directory: Path) -> tuple[Laptop, str]:
 
 
 def _steps() -> Iterator[Command | File]:
-    for page in _PAGES:
-        for step in pages.steps(pages.DOCS / page):
-            text = step.text
-            for printed, own in _OWN_NAMES.items():
-                text = text.replace(printed, own)
-            yield replace(step, text=text)
+    for step in pages.steps(*_SECTIONS):
+        text = step.text
+        for printed, own in _OWN_NAMES.items():
+            text = text.replace(printed, own)
+        yield replace(step, text=text)
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from tests.lab.rig.pages import printed
 
 def test_actionlint_and_shellcheck_accept_the_workflow(tmp_path: Path) -> None:
     file = tmp_path / "deploy.yml"
-    file.write_text(printed("github-actions.md", "# .github/workflows/"))
+    file.write_text(printed("recipes.md", "# .github/workflows/"))
     actionlint = conda.actionlint()
     path = f"{actionlint.parent}:{os.environ['PATH']}"
     checked = run(actionlint, "-verbose", file, env={"PATH": path}, check=False)

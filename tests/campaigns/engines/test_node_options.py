@@ -42,7 +42,7 @@ def test_a_tool_that_rewrites_daemon_json_keeps_its_dns_servers(worker: Machine)
 def test_a_docker_machine_flag_against_the_spec_is_named_and_restarts_nothing(
     worker: Machine,
 ) -> None:
-    drop_in = printed("migrate.md", "10-machine.conf")
+    drop_in = printed("create.md", "10-machine.conf")
     command = "/usr/sbin/dockerd -H fd:// --containerd=/run/containerd/containerd.sock"
     worker.write(drop_in, f"[Service]\nExecStart=\nExecStart={command} --shutdown-timeout 9\n")
     worker.sh("systemctl daemon-reload")

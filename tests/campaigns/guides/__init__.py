@@ -1,1 +1,1 @@
-"""docs/from-compose.md, docs/staging.md and docs/https.md as they are printed."""
+"""docs/from-compose.md and the recipes for staging and HTTPS, as they are printed."""

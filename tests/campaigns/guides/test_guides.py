@@ -32,7 +32,7 @@ DOMAIN, SERVER, OLD_MACHINE = "shop.example.com", "192.0.2.11", "192.0.2.31"
 
 
 def reader_of(owner: Owner, page: str) -> Reader:
-    steps = pages.steps(pages.DOCS / page)
+    steps = pages.steps(page)
     own = [replace(step, text=step.text.replace("old.example.com", OLD_MACHINE)) for step in steps]
     return Reader(owner.laptop, own, TIMEOUT_S)
 
@@ -44,7 +44,7 @@ def from_compose(owner: Owner) -> Reader:
 
 @pytest.fixture(scope="module")
 def staging(owner: Owner) -> Reader:
-    return reader_of(owner, "staging.md")
+    return reader_of(owner, "recipes.md#make-a-staging-copy")
 
 
 @contextlib.contextmanager
@@ -166,7 +166,7 @@ def test_the_site_gets_a_certificate_and_keeps_it(
     resolve = "".join(f"resolve = {DOMAIN}:{port}:{SERVER}\n" for port in (80, 443))
     (laptop.home / ".curlrc").write_text(f"silent\nshow-error\ncacert = root.crt\n{resolve}")
     laptop.assign(f"export CURL_HOME={laptop.home}")
-    reader = reader_of(owner, "https.md")
+    reader = reader_of(owner, "recipes.md#serve-a-site-with-https")
     reader.follow(before="nodeagent deploy")
     deploy, caddyfile = reader.left[0].text, laptop.home / "Caddyfile"
     caddyfile.write_text(f"{{\n\tacme_ca {pebble.DIRECTORY}\n}}\n{caddyfile.read_text()}")

@@ -43,7 +43,7 @@ def test_a_single_manager_is_adopted_and_gets_its_files_back(lab: Lab, tmp_path:
         for staged in user_data.parse_files(cluster.user_data(file, "server"))[:2]:
             machine.write(f"/root/{Path(staged.path).name}", staged.text, 0o600)
         machine.sh(f"curl -sSfo /root/nodeagent.pyz {file['agent']['url']}")
-        adopt, options = pages.printed("migrate.md", "adopt --spec").splitlines()
+        adopt, options = pages.printed("create.md", "adopt --spec").splitlines()
         adopt = f"cd /root; {adopt.replace('nodeagent-….pyz', 'nodeagent.pyz')}"
         assert "is not in a Swarm" in machine.sh(f"{adopt} 2>&1", check=False, timeout_s=120)
 

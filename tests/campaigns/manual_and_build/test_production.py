@@ -1,6 +1,6 @@
-"""docs/production-example.md and examples/production, as they are printed, on three machines.
+"""The production recipe and examples/production, as they are printed, on three machines.
 
-docs/second-site.md is tested here, too, because it needs this proxy and a CA.
+The recipe for a second site is tested here, too, because it needs this proxy and a CA.
 
 What differs: the images are stand-ins (standin_images.py), Pebble is the CA, Consul's image comes
 from an archive, and alerts and backups go to servers of the lab's.
@@ -35,7 +35,7 @@ from tests.lab.standins.laptop import Background, Laptop
 
 pytestmark = pytest.mark.in_order
 
-PAGE = "production-example.md"
+PAGE = "recipes.md#a-production-cluster"
 EXAMPLE = cluster.PROJECT / "examples/production"
 PUBLIC = {f"server{number}": f"192.0.2.{10 + number}" for number in (1, 2, 3)}
 DOMAIN, SECOND_DOMAIN = "www.example.com", "blog.example.com"
@@ -288,8 +288,8 @@ def test_the_operator_is_told_of_an_agent_that_has_stopped(site: Site) -> None:
 
 
 def test_a_second_site_is_served_by_every_proxy(site: Site) -> None:
-    (site.laptop.home / "blog.yaml").write_text(printed("second-site.md", "# blog.yaml"))
-    site.laptop.must(printed("second-site.md", "import site"))
+    (site.laptop.home / "blog.yaml").write_text(printed("recipes.md", "# blog.yaml"))
+    site.laptop.must(printed("recipes.md", "import site"))
     for name in site.servers:
         assert site.wait_https(name, "/", SECOND_DOMAIN).strip() == "My blog"
         assert json.loads(site.wait_https(name, "/v1/me"))["username"] == "admin"

@@ -28,7 +28,7 @@ PROVIDER = versions.terraform_provider()
 
 def typed(words: str) -> str:
     """The commands in the quick start's block with these words."""
-    block = pages.printed("digitalocean.md", words)
+    block = pages.printed("providers.md", words)
     return "".join(f"{command.text}\n" for command in pages.commands(block))
 
 
@@ -36,8 +36,8 @@ VARIABLES = typed("cluster=demo")
 FIREWALL = typed("firewall create")
 DROPLETS = typed("droplet create server1")
 NODES = typed("bootstrap $cluster")
-TERRAFORM = pages.printed("install.md", "tofu init")
-IMAGE = pages.printed("install.md", "packer build")
+TERRAFORM = pages.printed("providers.md", "tofu init")
+IMAGE = pages.printed("cloud-init.md", "packer build")
 
 
 @pytest.fixture

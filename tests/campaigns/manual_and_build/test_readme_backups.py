@@ -19,7 +19,7 @@ from tests.lab.scenarios import volumes
 from tests.lab.standins.reader import Reader
 from tools import terminal_svg
 
-README = "../README.md"
+PAGE = "backups.md"
 BUCKET = "s3:https://s3.example.com/bucket/demo"
 STATUS = "nodeagent status demo"
 
@@ -46,7 +46,7 @@ def test_the_readme_turns_on_backups(
     for node in nodes:
         node.write("/etc/apt/sources.list.d/restic.list", f"deb [trusted=yes] {packages} ./\n")
     with (laptop.home / "demo/cluster.yaml").open("a") as settings:
-        settings.write(pages.printed(README, "repository:", {BUCKET: volumes.ADDRESS}))
+        settings.write(pages.printed(PAGE, "repository:", {BUCKET: volumes.ADDRESS}))
     (laptop.home / "demo/restic.env").write_text(volumes.CREDENTIALS)
 
     def shows_backup() -> str | Waiting:
@@ -54,7 +54,7 @@ def test_the_readme_turns_on_backups(
         return output if code == "0" and "none yet" not in output else Waiting(output)
 
     with volumes.storage(lab, bucket):
-        for command in pages.commands(pages.printed(README, "backup demo --now")):
+        for command in pages.commands(pages.printed(PAGE, "backup demo --now")):
             reader.type(command)
         assert list(bucket.rglob("snapshots/*")), "the storage has no backup"
         status = wait_until(shows_backup, TIMEOUT_S, "status to show the backup", pause_s=2)

@@ -1,4 +1,4 @@
-"""The files of docs/service-discovery.md, with the programs that they are for.
+"""The files of docs/network.md#service-discovery, with the programs that they are for.
 
 These run on the box, in the lab's network or in that of a node. consul-template has no package: see
 versions.py.
@@ -28,7 +28,7 @@ from tests.lab.rig.pages import printed
 from tests.lab.standins import repositories
 
 ADDRESSES = {"server-c": "10.10.6.76", "worker-c": "10.10.6.77"}
-PAGE = "service-discovery.md"
+PAGE = "network.md"
 PACKAGES = {
     "haproxy": "/usr/sbin/haproxy",
     "nginx-light": "/usr/sbin/nginx",

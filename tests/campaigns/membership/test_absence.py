@@ -55,7 +55,7 @@ def test_a_worker_that_was_off_while_keys_were_rotated_is_told_how_to_get_them(
     files = user_data.parse_files(server.sh("nodeagent user-data --role worker"))
     [keys_file] = [file for file in files if file.path.endswith("/secrets.json")]
     worker.write("/root/new.json", keys_file.text, 0o600)
-    worker.sh(printed("key-rotation.md", "install --secrets", {"FILE": "/root/new.json"}))
+    worker.sh(printed("security.md", "install --secrets", {"FILE": "/root/new.json"}))
     follow(worker, "secrets", "while this node was away: (.*)")
     follow(worker, "quorum", ASK_FOR_TOKEN)
     cluster.wait_ready([server, worker])

@@ -46,7 +46,7 @@ def made(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Handmad
         name_consul(made)
         (home / "first.txt").write_text("".join(lines))
         made.laptop.must("nodeagent bootstrap demo first.txt --open")
-        create = pages.printed("manage.md", "context create", {"192.0.2.11": ADDRESSES["alder"]})
+        create = pages.printed("create.md", "context create", {"192.0.2.11": ADDRESSES["alder"]})
         made.laptop.must(f"{create.strip()} && {CONTEXT}")
         yield made
 

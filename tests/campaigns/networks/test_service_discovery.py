@@ -56,7 +56,7 @@ CLIENT, GONE = "10.10.0.98", "10.10.0.96"
 def test_a_client_outside_follows_the_page(lab: Lab, server: Machine, worker: Machine) -> None:
     """One of the two nodes that it names is away."""
     addresses = {"10.10.0.11": GONE, "10.10.0.12": server.address}
-    script = pages.printed("service-discovery.md", "resolved.conf.d", addresses)
+    script = pages.printed("network.md", "resolved.conf.d", addresses)
     lab.dns(a={names.OUTSIDE: [names.OUTSIDE_ADDRESS]})
     client = lab.machine("client", address=CLIENT)
 

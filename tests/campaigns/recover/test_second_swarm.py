@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
-from pathlib import Path
 from typing import Any
 
 from nodeagent.core import paths
@@ -12,10 +10,9 @@ from tests.campaigns.recover.conftest import RECOVER, Owner
 from tests.campaigns.recover.test_damaged_database import findings
 from tests.campaigns.recover.test_one_address import create, move, wait_rows
 from tests.lab.clusters import cluster
+from tests.lab.rig import pages
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
-
-MANUAL = Path(__file__).parents[3] / "docs/recover-by-hand.md"
 
 
 def split_findings(machine: Machine) -> list[dict[str, Any]]:
@@ -61,8 +58,7 @@ def test_the_manual_continues_from_the_copied_disk_of_the_only_server(owner: Own
 
     refusal = " ".join(owner.laptop.type(f"{RECOVER} --yes").split())
     assert "has the Swarm's log, in /var/lib/docker/nodeagent-aside/1/swarm" in refusal
-    section = MANUAL.read_text("utf-8").partition("## Continue from a copied disk")[2]
-    for command in re.findall(r"^ +sudo (.*)", section.partition("\n## ")[0], re.MULTILINE):
+    for command in pages.printed("restore.md", "swarm.new").splitlines():
         server.sh(command, timeout_s=120)
     assert "nodeagent-aside" not in owner.recover()
     wait_rows(owner)

@@ -6,7 +6,6 @@ The machines have their own kernel, because netplan needs udev.
 from __future__ import annotations
 
 from tests.campaigns.rented_machines.owner import Owner, task_id
-from tests.lab.bench import tried_versions
 from tests.lab.clusters import cluster
 from tests.lab.rig.lab import GATEWAY, PREFIX_BITS, Machine
 from tests.lab.standins import repositories
@@ -70,4 +69,3 @@ def test_names_and_the_service_work_after_netplan_apply(owner: Owner) -> None:
         machine.run("nodeagent", "resume")
     owner.assert_healthy()
     assert [task_id(machine) for machine in machines] == tasks
-    tried_versions.note_setup("netplan")

@@ -7,7 +7,6 @@ import re
 from nodeagent.core import paths
 from tests.campaigns.rented_machines.owner import Owner
 from tests.campaigns.rented_machines.self_tests import wait_self_test
-from tests.lab.bench import tried_versions
 from tests.lab.clusters import cluster
 from tests.lab.observers.units import engine_pid
 from tests.lab.standins import oracle_firewall
@@ -51,7 +50,6 @@ def test_bootstrap_names_the_firewall_and_its_fix_survives_a_reboot(owner: Owner
         assert "-A INPUT -j REJECT" in machine.sh("iptables-save"), "the saved rules still load"
     owner.wait_service()
     owner.assert_healthy()
-    tried_versions.note_setup("oracle")
 
 
 def test_a_node_from_user_data_reports_it_until_it_is_fixed(owner: Owner) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from tests.campaigns.rented_machines.owner import Owner
-from tests.lab.bench import tried_versions
 from tests.lab.clusters import cluster
 from tests.lab.rig import conda
 from tests.lab.rig.host import run
@@ -44,4 +43,3 @@ def test_bootstrap_and_user_data_make_nodes(owner: Owner) -> None:
         journal = machine.journal("nodeagent*")
         assert "Traceback" not in journal
         assert "Warning:" not in journal  # such as 3.12's about fork() in a process with threads
-    tried_versions.note_setup("python")

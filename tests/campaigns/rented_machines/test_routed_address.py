@@ -13,7 +13,6 @@ from collections.abc import Iterator
 import pytest
 
 from tests.campaigns.rented_machines.owner import LARGE_BYTES, Owner, in_task
-from tests.lab.bench import tried_versions
 from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import BRIDGE, GATEWAY, Lab, Machine
 
@@ -103,4 +102,3 @@ def test_overlay_traffic_crosses_the_gateway(lab: Lab, owner: Owner) -> None:
         for address in PRIVATE.values():  # no overlay network hides the private one
             assert in_task(machine, f"timeout 10 wget -qO- {address}") == "Hello, world\n"
     owner.assert_healthy()
-    tried_versions.note_setup("routed_address")

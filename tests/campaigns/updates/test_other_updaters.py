@@ -1,4 +1,4 @@
-"""What docs/rolling-updates.md says about other updaters, and a new major version of Docker."""
+"""What docs/upgrade.md says about other updaters, and a new major version of Docker."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_other_updaters_leave_the_engine_alone(pair: list[Machine]) -> None:
 
 def test_another_major_version_of_the_engine_is_only_named(pair: list[Machine]) -> None:
     set_updates(pair, of_the_page(window="never"))
-    said = " ".join(pair[1].sh(printed("rolling-updates.md", "# look now").splitlines()[0]).split())
+    said = " ".join(pair[1].sh(printed("upgrade.md", "# look now").splitlines()[0]).split())
     due, _, held = said.partition("held back on worker1: ")
     assert "docker.io" not in due
     assert "docker.io 28." in held
@@ -97,7 +97,7 @@ def test_another_major_version_of_the_engine_is_only_named(pair: list[Machine]) 
 @pytest.mark.ends_cluster
 def test_the_files_for_other_updaters_go_with_the_key_and_with_a_reset(worker: Machine) -> None:
     set_updates([worker], {"window": "never"})
-    files = [printed("rolling-updates.md", name) for name in ("apt.conf.d", "needrestart/conf.d")]
+    files = [printed("upgrade.md", name) for name in ("apt.conf.d", "needrestart/conf.d")]
     find = f"ls {' '.join(files)} 2>/dev/null || :"
     assert worker.sh(find).split() == files
     set_updates([worker], None)

@@ -35,7 +35,7 @@ NODES = {
 }
 NEWER = "99.0.0"  # a version of nodeagent
 NEW_ENGINE = flavour("sid").debians_engine
-#: It answers for a second after its stop signal, as docs/service-discovery.md advises.
+#: It answers for a second after its stop signal, as docs/network.md#service-discovery advises.
 SERVER = "trap 'sleep 1; exit' TERM; httpd -f -p 8080 -h / & wait"
 #: A client on each node, which looks the service up by DNS before each request. It notes the exit
 #: code of curl, or `no-name`: a node whose own Consul is replaced has no DNS for a moment.

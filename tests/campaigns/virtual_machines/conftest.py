@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from tests.campaigns.rented_machines.conftest import owner
 from tests.lab.rig import disk, host
 from tests.lab.rig.droplet import Region
 from tests.lab.rig.lab import Lab
+
+__all__ = ["owner"]
 
 
 @pytest.fixture(scope="module")

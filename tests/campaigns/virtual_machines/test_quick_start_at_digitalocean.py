@@ -28,7 +28,7 @@ Node = Machine | Droplet
 
 def steps() -> list[pages.Command | pages.File]:
     """The page's steps, with those of the README's section to which it sends its reader."""
-    own = pages.steps(pages.DOCS / "digitalocean.md")
+    own = pages.steps("providers.md#digitalocean")
     readme = pages.readme_steps()
     application = [
         replace(step, text=step.text.replace("192.0.2.11", "$ip"))

@@ -161,7 +161,7 @@ def test_a_copy_of_dockers_data_directory_is_not_a_loss(owner):
     worker = owner["worker1"]
     owner.laptop.must("nodeagent backup demo --now")
     rows = volumes.written_rows(worker, ANY_SERVICE)
-    # As in docs/docker-engine.md, but back to the same path: the lab has no other disk for Docker.
+    # As in docs/settings.md, but back to the same path: the lab has no other disk for Docker.
     worker.sh(
         "nodeagent pause; systemctl stop docker.socket docker; cd /var/lib/docker; "
         "mv volumes old; cp -a old volumes; rm -r old; systemctl start docker; nodeagent resume",

@@ -18,7 +18,9 @@ from tests.lab.standins.laptop import Laptop
 
 def test_bootstrap_restores_a_backup_of_each_format(lab: Lab, tmp_path: Path) -> None:
     """The files in tests/data/backups stay as their releases wrote them. It had autolock."""
-    command = pages.printed("restore.md", "--file").strip() + " --servers server-f1"
+    command = (
+        pages.printed("restore.md#restore-a-cluster", "--file").strip() + " --servers server-f1"
+    )
     key = make_laptop(tmp_path)
     (tmp_path / "bin/nodeagent").symlink_to(cluster.release())
     (tmp_path / "demo").mkdir(0o700)

@@ -53,7 +53,7 @@ def test_the_clusters_own_ports_answer_only_its_nodes(
     ports = "2377,7946,8300,8301"
     open_ports = {f"{node.address} {port}/tcp" for port in ports.split(",")}
     wait_until(lambda: open_ports <= scan(lab, ports, at=node.address), 30, "them to be open")
-    section = yaml.safe_load(pages.printed("ports.md", "cluster: closed"))
+    section = yaml.safe_load(pages.printed("network.md", "cluster: closed"))
     published_ports.give(node, section, "answer only its nodes")
     assert scan(lab, ports, at=node.address) == set()
     worker.run("bash", "-c", f": </dev/tcp/{node.address}/2377", timeout_s=10)

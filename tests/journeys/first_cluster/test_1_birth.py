@@ -12,7 +12,7 @@ from tests.lab.observers.units import restarts_of
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
 
-MAX_RSS_BYTES = 48e6  # docs/decisions/0019
+MAX_RSS_BYTES = 48e6  # docs/decisions.md#time-and-memory
 # A static busybox cannot use glibc's resolver; its nslookup has one of its own.
 FETCH_BY_NAME = """
 address=$(nslookup web | awk '/^Address: /{print $2}' | tail -n 1)

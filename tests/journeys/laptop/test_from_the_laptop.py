@@ -50,7 +50,7 @@ def test_bootstrap_makes_a_cluster_from_an_inventory(owner: Owner) -> None:
     assert owner["birch"].sh(info) == f"[baked=yes] {DATA_ROOT} journald"
     assert owner.read("cluster.yaml").startswith(OWNERS_SETTINGS)
 
-    context = pages.printed("manage.md", "docker context create").strip()
+    context = pages.printed("create.md", "docker context create").strip()
     listed = owner.laptop.must(f"{context} && docker -c demo node ls --format {{{{.Hostname}}}}")
     assert listed.split()[-4:-2] == ["alder", "birch"]
     in_git = owner.laptop.must("cd demo && git init -q && git add . && git ls-files")

@@ -69,13 +69,13 @@ def test_logs_are_rotated_and_packed(worker: Machine) -> None:
 
 def test_other_engine_options_are_validated_planned_and_applied(worker: Machine) -> None:
     """Those of the page, the two that can only mean one thing, and docker-machine's label."""
-    engine = yaml.safe_load(printed("docker-engine.md", "max_size: 20m"))["engine"]
+    engine = yaml.safe_load(printed("settings.md", "max_size: 20m"))["engine"]
     for words in ("dns: 1.1.1.1", 'mtu: "1450"'):
-        engine["options"] |= yaml.safe_load(printed("docker-engine.md", words))
+        engine["options"] |= yaml.safe_load(printed("settings.md", words))
     engine["options"]["labels"] = ["rack=7"]
     worker.sh(f"docker create --name older {cluster.BOX_IMAGE} true")
     with edited(worker, engine=engine):
-        worker.sh(printed("change-settings.md", "nodeagent validate "), timeout_s=240)
+        worker.sh(printed("settings.md#settings-of-one-node", "nodeagent validate "), timeout_s=240)
         info = json.loads(worker.sh("docker info --format '{{json .}}'"))
         assert (info["LoggingDriver"], info["Labels"]) == ("local", ["rack=7"])
         assert info["DefaultAddressPools"] == [{"Base": "10.200.0.0/16", "Size": 24}]
@@ -227,7 +227,7 @@ def set_updates(machines: list[Machine], updates: dict[str, Any] | None) -> None
 
 
 def of_the_page(**changes: object) -> dict[str, Any]:
-    return {**yaml.safe_load(printed("rolling-updates.md", "window: Sat"))["updates"], **changes}
+    return {**yaml.safe_load(printed("upgrade.md", "window: Sat"))["updates"], **changes}
 
 
 def this_hour() -> str:

@@ -59,7 +59,7 @@ def test_each_node_backs_up_its_own_and_plain_restic_opens_all(owner: Owner) -> 
     ]
     assert listed["not_backed_up"] == []
     of_server, of_worker = (each["repository"] for each in listed["volumes"])
-    owner.restic(of_worker, pages.printed("recover-by-hand.md", "--target out"))
+    owner.restic(of_worker, pages.printed(PAGE, "--target out"))
     assert (owner.laptop.home / "out/_data/PG_VERSION").read_text() == "17\n"
 
     password = owner.restic(of_server, "echo $RESTIC_PASSWORD").split()[0]

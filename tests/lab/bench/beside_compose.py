@@ -97,7 +97,8 @@ def _measure_outages(owner: Owner, column: str, table: Table) -> None:
     for name, kind in KINDS.items():
         words = ("health check", "volume", "handler")
         row = ", ".join(f"{'no ' * (not has)}{word}" for has, word in zip(kind, words, strict=True))
-        table.add(row, column, _outage_s([each for each in answers if each.url == urls[name]]))
+        own = [each for each in answers if each.url == urls[name]]
+        table.add(f"outage: {row}", column, _outage_s(own))
     _down(owner, column, column.lower())
 
 

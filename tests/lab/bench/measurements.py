@@ -3,106 +3,54 @@
 from __future__ import annotations
 
 import json
+import re
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 
+from tests.lab.bench import page_tables
 from tests.lab.clusters import cluster
 from tests.lab.rig import host
 
 RESULTS = cluster.PROJECT / "docs/bench.json"
 DOCUMENT = cluster.PROJECT / "docs/benchmarks.md"
-#: From this heading on, the page has figures that tests print, which are copied there by hand.
-CAMPAIGNS_HEADING = "## Measured by campaigns"
 #: How the titles of the first tables begin.
 DAILY, EDITS, WAITS = "Daily commands", "From an edit to an answer", "Bootstrap and push"
 RELEASES = "A release beside Compose"
 OVER = " ÷ "  # in the title of a column with ratios
 
-INTRODUCTION = """# Benchmarks
-
-All machines in these measurements are containers that share the processors of one computer, so \
-the times on your machines will differ. A network delay applies only between the machines and the \
-computer that runs the commands. Each cell shows the median, with the lowest and highest values in \
-brackets. `make bench` generates this page, and [a JSON file with every value](bench.json).
-
-Memory is given as RSS, or as Pss, which is lower because it divides shared pages among processes.
-
-```console
-sudo make bench                                # everything, in about an hour
-sudo make bench PARTS=daily                    # or edit, release, waits, memory, rest, thousand
-sudo make bench PARTS=daily ROWS="ps logs" SIZES=small DELAY=50 ROUNDS=9
-```
-"""
-#: The text above the tables whose titles begin with the key.
-METHODS = {
-    DAILY: """\
-The programs take turns, and a time counts only if the command had its effect. Commands that \
-change nothing are repeated for a few seconds, at most five times. The others run once.
-
-| column | what is timed |
-|---|---|
-| Docker | Docker's client 29 and Compose 5 with `-H ssh://…`, and with ssh's default settings |
-| a version | that release, on a cluster of its own that also runs it; like `first` or `next` |
-| first | nodeagent, when it has no open SSH connection |
-| next | nodeagent, directly after another of its commands |
-
-Both releases are installed as by pipx. These are Docker's commands:
-
-| nodeagent | Docker |
-|---|---|
-| `deploy`, `rollback` | `compose up --wait`, on one machine |
-| `undeploy` | `compose down` |
-| `ps` | `service ls`, or `service ps` for one service |
-| `status` | `node ls` |
-| `logs` | `service logs --timestamps` |
-| `exec` | `service ps`, then `ssh NODE docker exec` |
-| `tunnel` | `service ps`, then `ssh -L` to a published port |
-
-The small cluster has three servers and a worker. Its stack has eight services, whose health \
-checks pass after a second, and two more services write the logs. `deploy` watches new tasks for \
-ten seconds before it [calls them up](service-failures.md#when-a-service-is-up), which Compose \
-does not do, so those rows are repeated without that time.
-
-The large cluster has the same machines, which cannot run thousands of containers. Each service of \
-its stack has a volume, and only one has a replica. The other tasks belong to further services, \
-and are pending, so `diagnose` reports a fault. Three tenths of them belong to one service with \
-100 variables. The column `tenth` is for a tenth of the services, volumes, tasks and log lines. \
-The nodes' processor time includes their background work.
-""",
-    EDITS: """\
-One line of a large image changes, and a global service on three servers gets it, one node after \
-another. `nodeagent deploy` takes turns with `docker build`, `docker push` and \
-`docker stack deploy --detach=false`, which use Debian's `docker-registry` beside the nodes. Both \
-begin without an open SSH connection. The changed layer has 3 kB. The laptop's Docker has \
-containerd's store.
-
-The service has a host port, so each node's old task stops first. That takes the Swarm over four \
-seconds for each node, with either program. The service has no health check, so `deploy` ends ten \
-seconds after the last task has started, and Docker's client after five.
-""",
-    RELEASES: """\
-`nodeagent deploy` takes turns with `docker compose up --wait`, on one machine and with one file. \
-The server needs a second to start, and its health check has Docker's default interval.
-
-For the outages, eight servers are updated at once, and each gets four requests a second through a \
-Caddy that does not retry. They differ in whether they have a health check, a volume that they \
-write to, and a handler for SIGTERM.
-""",
-    WAITS: """\
-Four machines without Docker become three managers and a worker, using packages from a local \
-mirror. nodeagent is compared with a script that runs `ssh` in parallel, and with an Ansible \
-playbook of eight tasks. Both of these create a bare Swarm, without Consul, a firewall or backups.
-
-One server already has Consul's image, and no services are running. Processor time is the total \
-for all machines and the computer that runs the commands.
-""",
+_NEAR, _FAR = "without delay", "with 50 ms of delay"
+_SMALL, _LARGE = f"{DAILY}, small cluster", f"{DAILY}, large cluster"
+_RELEASE = [f"{RELEASES}, time", f"{RELEASES}, outage"]
+_MEMORY = ["Memory of a node", "An agent at rest"]
+#: The page's tables. Each heading has the measured tables and the column that it shows.
+SHOWN = {
+    "release": {"Compose": (_RELEASE, "Compose"), "nodeagent": (_RELEASE, "nodeagent")},
+    "daily": {
+        "Docker, s": ([f"{_SMALL}, {_FAR}"], "Docker"),
+        "nodeagent, s": ([f"{_SMALL}, {_FAR}"], "next"),
+        "ratio": ([f"{_SMALL}, {_FAR}"], f"next{OVER}Docker"),
+        "without delay": ([f"{_SMALL}, {_NEAR}"], f"next{OVER}Docker"),
+        "large cluster": ([f"{_LARGE}, {_FAR}"], f"next{OVER}Docker"),
+    },
+    "edit": {
+        "Docker": ([f"{EDITS}, {_NEAR}"], "Docker"),
+        "nodeagent": ([f"{EDITS}, {_NEAR}"], "nodeagent"),
+        "ratio": ([f"{EDITS}, {_NEAR}"], f"nodeagent{OVER}Docker"),
+        "ratio with 50 ms of delay": ([f"{EDITS}, {_FAR}"], f"nodeagent{OVER}Docker"),
+    },
+    "waits": {each: ([f"{WAITS}, {_FAR}"], each) for each in ("script", "Ansible", "nodeagent")},
+    "memory": {"nodeagent": (_MEMORY, "nodeagent")},
+    "thousand": {
+        f"{count} workers": (["Three servers and many workers"], f"{count} workers")
+        for count in (10, 100, 1000)
+    },
 }
 
 
 @dataclass
 class Table:
-    """Measured values by row and column, with the texts around them in docs/benchmarks.md."""
+    """Measured values by row and column, with what they mean."""
 
     title: str
     about: str
@@ -134,14 +82,11 @@ def load() -> list[Table]:
 
 
 def with_table(tables: Sequence[Table], table: Table) -> list[Table]:
-    """Return the tables with this one in place of its earlier self, in the order of METHODS.
+    """Return the tables with this one in place of its earlier self.
 
     No value of the earlier table stays, since times of two runs cannot be compared.
     """
-    by_title = {each.title: each for each in (*tables, table)}
-    return sorted(
-        by_title.values(), key=lambda each: [not each.title.startswith(key) for key in METHODS]
-    )
+    return list({each.title: each for each in (*tables, table)}.values())
 
 
 def save(tables: Sequence[Table]) -> None:
@@ -153,22 +98,32 @@ def save(tables: Sequence[Table]) -> None:
 
 def page(tables: Sequence[Table]) -> str:
     """The text of docs/benchmarks.md with these tables."""
-    _, heading, figures = DOCUMENT.read_text("utf-8").partition(CAMPAIGNS_HEADING)
-    parts = [INTRODUCTION]
-    for title, method in METHODS.items():
-        parts.append(f"## {title}\n\n{method}")
-        parts += [section(table, "###") for table in tables if table.title.startswith(title)]
-    parts += [section(table) for table in tables if not table.title.startswith(tuple(METHODS))]
-    return "\n".join([*parts, heading + figures])
+    text = DOCUMENT.read_text("utf-8")
+    for name, columns in SHOWN.items():
+        rows: dict[str, dict[str, str]] = {}
+        commits: dict[str, None] = {}
+        for heading, (titles, column) in columns.items():
+            for table in (each for each in tables if each.title in titles):
+                commits.update(dict.fromkeys(re.findall(r"commit (\w+)", table.conditions)))
+                for title, row in table.rows.items():
+                    if row.get(column):
+                        median = _number(statistics.median(row[column]))
+                        rows.setdefault(title, {})[heading] = median
+        cells = [[title, *(row.get(each, "") for each in columns)] for title, row in rows.items()]
+        shown = page_tables.markdown(["", *columns], cells, "--:")
+        if commits:
+            shown += f"\n\nMeasured with commit {' and '.join(commits)}."
+        text = page_tables.replaced(text, name, shown)
+    return text
 
 
-def section(table: Table, level: str = "##") -> str:
-    """A table in Markdown, with its heading."""
+def section(table: Table) -> str:
+    """A table with all its columns, and its heading."""
     rows = {name: row for name, row in table.rows.items() if row}
     titles = dict.fromkeys(column for row in rows.values() for column in row)
     columns = [title for title in titles if any(row.get(title) for row in rows.values())]
     columns.sort(key=lambda title: OVER in title)
-    lines = [f"{level} {table.title}", "", f"{table.about} {table.conditions}", ""]
+    lines = [f"## {table.title}", "", f"{table.about} {table.conditions}", ""]
     lines += [f"| | {' | '.join(columns)} |", "|---|" + "--:|" * len(columns)]
     for name, row in rows.items():
         lines.append(f"| {name} | {' | '.join(_cell(row, column) for column in columns)} |")

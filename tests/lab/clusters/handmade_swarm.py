@@ -136,7 +136,7 @@ WATCHER = (
 
 def command(words: str, manager: Machine) -> str:
     """The page's line that ends in these words, for this manager."""
-    block = pages.printed("migrate.md", f"192.0.2.11 {words or '--plan'}")
+    block = pages.printed("create.md", f"192.0.2.11 {words or '--plan'}")
     lines = [line.partition("#")[0].strip() for line in block.splitlines()]
     [line] = [line for line in lines if line.endswith(f"192.0.2.11 {words}".strip())]
     return line.replace("192.0.2.11", manager.address)

@@ -10,7 +10,8 @@ from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
 
 SETTLE_S = 30
-#: How long a program goes on answering after its stop signal, as docs/service-discovery.md advises.
+#: How long a program goes on answering after its stop signal, as docs/network.md#service-discovery
+#: advises.
 SERVER = "trap 'sleep 1; exit' TERM; httpd -f -p 80 -h /etc & wait"
 
 

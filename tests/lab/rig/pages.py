@@ -3,17 +3,35 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 DOCS = Path(__file__).parents[3] / "docs"
+README = "../README.md"
+
+
+def text_of(page: str) -> str:
+    """A page, or with `PAGE#ANCHOR` that section with its subsections."""
+    name, _, anchor = page.partition("#")
+    text = (DOCS / name).read_text("utf-8")
+    if not anchor:
+        return text
+    for heading in re.finditer(r"^(##+) (.*)", text, re.MULTILINE):
+        if anchor_of(heading[2]) == anchor:
+            return re.split(rf"\n#{{2,{len(heading[1])}}} ", text[heading.start() :])[0]
+    raise LookupError(page)
+
+
+def anchor_of(title: str) -> str:
+    """What GitHub and Sphinx call a heading."""
+    return re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-")
 
 
 def printed(page: str, words: str, changes: Mapping[str, str] | None = None) -> str:
     """The one block or span of code with these words, with a reader's own names and addresses."""
-    text = (DOCS / page).read_text("utf-8")
-    pieces = {block or span for block, span in re.findall(r"```\w*\n(.*?)```|`(.*?)`", text, re.S)}
+    found = re.findall(r"```\w*\n(.*?)```|`(.*?)`", text_of(page), re.DOTALL)
+    pieces = {block or span for block, span in found}
     [code] = [piece for piece in pieces if words in piece]
     for old, new in (changes or {}).items():
         assert old in code, old
@@ -47,12 +65,9 @@ class File:
     text: str
 
 
-def steps(page: Path, without: Iterable[str] = ()) -> list[Command | File]:
-    """All that a page has somebody type or save, in its order, except in the sections `without`."""
-    text = page.read_text("utf-8")
-    for heading in without:
-        start = text.index(f"\n{heading}\n")
-        text = text[:start] + text[text.index("\n## ", start + 1) :]
+def steps(*sections: str) -> list[Command | File]:
+    """All that these pages or sections have somebody type or save, in their order."""
+    text = "\n".join(map(text_of, sections))
     found: list[Command | File] = []
     for language, code in re.findall(r"```(\w+)\n(.*?)```", text, re.DOTALL):
         if language == "console":
@@ -63,8 +78,10 @@ def steps(page: Path, without: Iterable[str] = ()) -> list[Command | File]:
 
 
 def readme_steps() -> list[Command | File]:
-    """The README's steps for a cluster, without those that need storage for backups."""
-    return steps(DOCS.parent / "README.md", ("## Try it and test it", "## Turn on backups"))
+    """The README's steps over SSH, and then the manual's first step to uninstall."""
+    sections = ("install", "or-create-it-over-ssh", "deploy-an-application", "manage-the-cluster")
+    uninstall = commands(printed("nodes.md#uninstall", "--plan"))
+    return [*steps(*(f"{README}#{each}" for each in sections)), *uninstall]
 
 
 def commands(code: str) -> list[Command]:

@@ -98,7 +98,7 @@ def give(server: Machine, section: dict[str, Any], words: str) -> None:
 
 
 def as_the_page_says(server: Machine) -> None:
-    section = yaml.safe_load(pages.printed("ports.md", "public: [80, 443]"))
+    section = yaml.safe_load(pages.printed("network.md", "public: [80, 443]"))
     give(server, section, "published 80, 443: open to all")
 
 

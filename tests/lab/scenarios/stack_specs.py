@@ -1,6 +1,6 @@
 """Compares our specs with those that Docker's client sends, and generates files for that.
 
-Whatever is not compared is listed in docs/compose-keys.md, or has no meaning for the Engine.
+Whatever is not compared is listed in docs/compose.md, or has no meaning for the Engine.
 """
 
 from __future__ import annotations

@@ -119,7 +119,7 @@ class Owner:
     def restic(self, name: str, command: str) -> str:
         """Type the page's lines. This restic is too old to take the login from variables."""
         address = ADDRESS.replace("//", f"//demo:{STORAGE_PASSWORD}@")
-        opening = pages.printed("recover-by-hand.md", "RESTIC_PASSWORD=")
+        opening = pages.printed("restore.md", "RESTIC_PASSWORD=")
         said = self.laptop.must(f"address={address} name={name}\n{opening}{command}")
         return said.removesuffix("exit 0")
 

@@ -53,7 +53,6 @@ from tests.unit.diagnose.cases.engine import DEAD, NO_RULES, fresh, options, plu
 from tests.unit.diagnose.cases.swarm import node as swarm_node
 from tests.unit.diagnose.cases.units import STOPPED, S, step, stuck, unit
 from tests.unit.diagnose.probes import FakeProbes
-from tools import list_checks
 
 GOLDEN = Path(__file__).parents[2] / "golden"
 SCHEMA = json.loads((GOLDEN.parents[1] / "docs/diagnose.schema.json").read_text("utf-8"))
@@ -259,9 +258,9 @@ def test_every_check_has_a_page_and_a_layer(check: Check) -> None:
     assert len(check.description) <= 60
 
 
-def test_the_committed_list_of_checks_is_current() -> None:
-    committed = (GOLDEN.parents[1] / "docs/diagnose/README.md").read_text("utf-8")
-    assert committed == list_checks.page(), "run `make diagnose-docs`"
+def test_the_page_has_only_the_list_of_checks() -> None:
+    headings = re.findall("^### (.*)", diagnose.CHECKS_PAGE.read_text("utf-8"), re.MULTILINE)
+    assert sorted(headings) == sorted(check.id for check in CHECKS)
 
 
 def test_ids_are_unique_and_what_is_required_comes_first() -> None:

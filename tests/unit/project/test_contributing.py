@@ -68,7 +68,6 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_a_check_is_added_by_the_page_alone(tree: Path) -> None:
-    run(tree, "tools.list_checks")
     about = "host.mem.size or every_check or ids_are_unique or list_of_checks"
     run(tree, "pytest", "-q", "tests/unit/diagnose/test_diagnose.py", "-k", about)
 

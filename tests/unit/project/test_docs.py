@@ -29,7 +29,7 @@ PROJECT = Path(__file__).parents[3]
 LAB_FOLDERS = ("tests/lab", "tests/journeys", "tests/campaigns")
 PAGES = {
     str(path.relative_to(PROJECT)): path.read_text("utf-8")
-    for path in (*PROJECT.glob("*.md"), *PROJECT.glob("[c-d]*/**/*.md"))
+    for path in (*PROJECT.glob("*.md"), *PROJECT.glob("[c-d]*/*.md"), *PROJECT.glob("tests/*/*.md"))
 }
 parser = functools.cache(cli.make_parser)
 MARKDOWN = MarkdownIt().enable("table")
@@ -48,10 +48,9 @@ def tokens(text: str) -> Iterator[Token]:
 
 
 def anchors(text: str) -> set[str]:
-    """What GitHub and Sphinx call a page's headings."""
     found = itertools.pairwise(blocks(text))
     titles = [after.content for before, after in found if before.type == "heading_open"]
-    return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
+    return set(map(pages.anchor_of, titles))
 
 
 @pytest.mark.parametrize("page", PAGES)
@@ -160,11 +159,7 @@ def test_the_last_releases_commands_and_specs_are_valid(usage_error: Callable[[s
 
 
 LISTS = [
-    *(
-        code
-        for page, code in fences("text", "ini", "yaml", "json")
-        if page == "docs/machine-lists.md"
-    ),
+    *(code for page, code in fences("text", "ini", "yaml", "json") if page == "docs/create.md"),
     *(code for _, code in fences("text") if code.startswith(("# machines.txt\n", "NAME "))),
 ]
 
@@ -183,16 +178,25 @@ def test_the_firewalls_at_digitalocean_open_the_production_examples_ports() -> N
         for port in service.get("ports", ()):
             if port["published"] in public:
                 needed.add((port.get("protocol", "tcp"), str(port["published"])))
-    inbound = pages.printed("digitalocean.md", "firewall create").partition("--outbound-rules")[0]
+    inbound = pages.printed("providers.md", "firewall create").partition("--outbound-rules")[0]
     assert set(re.findall(r"protocol:(\w+),ports:(\w+),address:0\.0\.0\.0/0", inbound)) == needed
     terraform = (PROJECT / "terraform/digitalocean.tf").read_text("utf-8")
     [rules] = re.findall(r'for_each = (\[\["tcp", "22"\].*\])', terraform)
     assert set(map(tuple, ast.literal_eval(rules))) == needed
 
 
+def test_each_release_begins_with_at_most_five_steps() -> None:
+    *later, _first = re.split(r"\n## .*\n\n", PAGES["CHANGELOG.md"])[1:]
+    for release in later:
+        assert release.startswith("### Upgrading\n\n1. ")
+        assert "\n6. " not in release
+
+
 def test_every_page_is_in_the_sites_navigation() -> None:
     listed = {name for _, code in fences("{toctree}") for name in code.splitlines()}
-    assert {page.stem for page in pages.DOCS.glob("*.md")} - listed == {"index"}
+    names = {page.stem for page in pages.DOCS.glob("*.md")}
+    assert names - listed == {"index"}
+    assert names - set(re.findall(r"docs/([\w-]+)\.md", PAGES["README.md"])) == {"index"}
 
 
 @pytest.mark.parametrize("name", reference.PAGES)
@@ -237,6 +241,14 @@ def test_calls_of_printed_are_found() -> None:
 def test_what_the_lab_types_stands_once(page: str, words: str, replaced: tuple[str, ...]) -> None:
     """The lab would tell only after hours that a page has lost it."""
     assert words in pages.printed(page, words, {old: old for old in replaced})
+
+
+def test_the_pages_that_the_code_refers_to_exist() -> None:
+    grep = ["git", "grep", "-hoE", r"(^|[^/])docs/[a-z/-]+\.md(#[a-z0-9-]+)?", "--", "*.py"]
+    listed = subprocess.check_output([*grep, ":!tests/contract"], cwd=PROJECT, text=True)
+    named = set(re.findall(r"docs/(.*)", listed))
+    assert len(named) > 30
+    assert all(map(pages.text_of, named))
 
 
 @pytest.mark.parametrize(

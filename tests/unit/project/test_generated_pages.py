@@ -12,4 +12,3 @@ def test_tested_versions_are_those_of_the_json() -> None:
 def test_the_measurements_are_those_of_the_json() -> None:
     text = measurements.DOCUMENT.read_text("utf-8")
     assert text == measurements.page(measurements.load())
-    assert measurements.CAMPAIGNS_HEADING in text

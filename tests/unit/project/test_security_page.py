@@ -1,4 +1,4 @@
-"""security.md and cluster-directory.md agree with the ACLs, the listening ports and .gitignore."""
+"""security.md and settings.md agree with the ACLs, the listening ports and .gitignore."""
 
 from __future__ import annotations
 
@@ -102,6 +102,6 @@ def test_the_ports_are_those_that_listen() -> None:
 
 
 def test_the_files_that_stay_out_of_git_are_those_that_it_ignores() -> None:
-    page = (DOCS / "cluster-directory.md").read_text("utf-8")
+    page = (DOCS / "settings.md").read_text("utf-8")
     stated = re.findall(r"^\| `([^`]+)` \|.*\| \*\*no\*\* \|$", page, re.MULTILINE)
     assert {f"/{name}" for name in stated} == set(FILES_WITH_KEYS)

@@ -9,6 +9,6 @@
 - replacements.py then matches the new machines with the lost nodes.
 
 The contents of volumes are backed up separately (`volumes/`). The records in Consul are
-defined in `shared/records/backup_records.py`, and docs/decisions/0024-backups.md explains the
+defined in `shared/records/backup_records.py`, and docs/decisions.md#cluster-backups explains the
 design.
 """

@@ -1,1 +1,1 @@
-"""Detects failing services, and collects the nodes' reports on them (docs/service-failures.md)."""
+"""Detects failing services, and collects the nodes' reports on them."""

@@ -5,5 +5,5 @@ The agent only exchanges records and starts a job. volumes.py is the step that p
 servers and grants to the nodes, and schedule.py starts the job. The job, volume_job.py, runs in a
 transient unit, and does all copying.
 
-docs/decisions/0028-volumes.md explains the design.
+docs/decisions.md#volumes explains the design.
 """

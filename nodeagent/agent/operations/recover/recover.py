@@ -1,7 +1,7 @@
 """Recovers a cluster that has permanently lost its quorum, from one surviving server.
 
 `nodeagent recover` prints what it would do, `--yes` does it, and `--rejoin` brings in the other
-survivors afterwards. docs/decisions/0017-recovering-a-lost-quorum.md explains the order.
+survivors afterwards. docs/decisions.md#a-lost-quorum explains the order.
 
 Consul and the Swarm each have their own Raft log, so both lose their leader. Consul is recovered
 first, because it records which Swarm is the cluster's. Neither can distinguish a destroyed server

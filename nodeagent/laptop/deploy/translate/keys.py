@@ -1,6 +1,6 @@
 """What `deploy` does with each key of the Compose specification.
 
-`make reference` generates docs/compose-keys.md from this table.
+`make reference` generates docs/compose.md from this table.
 """
 
 from __future__ import annotations
@@ -220,7 +220,7 @@ KEYS: Mapping[str, Mapping[str, Rule]] = {
         **_each("target protocol mode name"),
         "published": _translated("see [ports](#ports)"),
         "host_ip": _translated(
-            "only `0.0.0.0`, `::` and [127.0.0.1](ports.md#a-port-on-127001); a Swarm cannot bind "
+            "only `0.0.0.0`, `::` and [127.0.0.1](network.md#published-ports); a Swarm cannot bind "
             "a port to an address"
         ),
         "app_protocol": _ignored("it only describes the port"),
@@ -230,7 +230,7 @@ KEYS: Mapping[str, Mapping[str, Rule]] = {
     "services.*.volumes.*": {
         **_each("target read_only bind volume tmpfs"),
         "type": _translated("`volume`, `bind`, `tmpfs` and `cluster`; the others are refused"),
-        "source": _translated("see [bind mounts](#bind-mounts)"),
+        "source": _translated("see [directories](#directories-of-the-project)"),
         "consistency": _ignored("it is for macOS"),
         "image": _refused("a Swarm cannot mount an image", "copy the files into the image"),
     },

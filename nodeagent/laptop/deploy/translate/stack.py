@@ -1,7 +1,7 @@
 """Translates a whole project, and reports everything that is wrong with it at once.
 
 The specs are those that `docker stack deploy` would send, so that a running stack does not restart.
-docs/compose-keys.md lists the differences.
+docs/compose.md lists the differences.
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ def haunt(machine: Machine) -> None:
 
 
 def repair_port(machine: Machine) -> None:
-    """Do what docs/diagnose/eng.ports.md says."""
+    """Do what docs/checks.md#engports says."""
     bridge = "br-" + machine.sh("docker network inspect -f {{.Id}} haunted")[:12]
     machine.sh(
         "systemctl stop docker.socket docker.service; "

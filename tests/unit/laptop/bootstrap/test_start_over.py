@@ -51,7 +51,7 @@ def test_the_printed_line_is_written_and_all_machines_start_over_with_it() -> No
 
 
 def test_the_version_that_is_advised_has_been_tested() -> None:
-    assert f"| containerd | {TESTED_CONSUL_TAG}." in (pages.DOCS / "tested-versions.md").read_text()
+    assert f"store | {TESTED_CONSUL_TAG}." in (pages.DOCS / "tested-versions.md").read_text()
 
 
 def test_other_cluster_addresses_start_over_too() -> None:

@@ -51,7 +51,7 @@ def test_a_value_is_refused_or_the_same_as_with_restic_alone(file):
         lines.append(line)
     assert 300 < len(lines) < 1200
     file.write_text("".join(lines))
-    recipe = pages.printed("recover-by-hand.md", "demo/restic.env").splitlines()[0]
+    recipe = pages.printed("restore.md", "demo/restic.env").splitlines()[0]
     for shell in ("sh", "bash"):
         output = subprocess.check_output([shell, "-c", f"{recipe}; env -0"], cwd=file.parents[1])
         alone = dict(each.split("=", 1) for each in output.decode().split("\0") if each)
