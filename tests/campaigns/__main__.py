@@ -1,40 +1,39 @@
-"""`make campaign NAME=…`: runs one campaign, and notes its result in docs/campaigns.md."""
+"""`make campaign NAME=…`: runs campaigns, and notes their results in the README here."""
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
-from tests.campaigns import progress
+from nodeagent import __version__
+from tests.campaigns import draw, progress
 
 PROJECT = Path(__file__).parents[2]
-PAGE = PROJECT / "docs/campaigns.md"
+PAGE = PROJECT / "tests/campaigns/README.md"
+PROGRAM = ("--", "nodeagent", "cloud-init", "systemd", "setup.cfg")
 ALL_BUT_THE_PAGE = ("--", ".", f":!{PAGE.relative_to(PROJECT)}")
 PROGRESS = PROJECT / "build/campaigns"
 #: No test is collected if the interrupt came after the last one.
 FINISHED = (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED)
 NAMES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/__init__.py"))
 USUAL_STREAMS = 3  # as in the gate
-#: An emulated machine takes both processors, and `volume_backups` measures pauses. Beside two
-#: other clusters, a rolling update of the Engine can take longer than its test waits.
-FEWER_STREAMS = {
-    "virtual_machines": 0,
-    "rented_machines": 0,
-    "volume_backups": 0,
-    "updates": 2,
-}  # 0: no workers
+#: An emulated machine takes both processors, and `volume_backups` limits a database's pause. Beside
+#: two other clusters, a rolling update of the Engine can take longer than its test waits.
+FEWER_STREAMS = {"virtual_machines": 0, "volume_backups": 0, "updates": 2}  # 0: no workers
 #: Long files begin first, so that no stream has one of them left when the others have ended.
 LONGEST = {
     "crashes": ("test_kills", "test_soak", "test_hung"),
     # It also has to end before its stream makes the other files' cluster, which has the same names.
     "daily_work": ("test_one_off",),
+    "deploy": ("test_ingress", "test_no_outage"),
     "diagnose_nodes": ("test_listed_faults", "test_hard_cases"),
+    "diagnose_services": ("test_public_stacks",),
     "directories": ("test_databases", "test_trees"),
     "drains": ("test_drain", "test_moves"),
     "engines": ("test_engine_options", "test_image_gc", "test_classic_cluster"),
@@ -48,34 +47,38 @@ LONGEST = {
     "updates": ("test_updates",),
     "upgrades": ("test_upgrade", "test_encrypted_cluster"),
 }
-#: The unit tests that are marked `full` belong to these campaigns.
-UNIT_TESTS = {
-    "crashes": ("tests/unit", "--ignore=tests/unit/project", "--ignore=tests/unit/histories"),
-    "manual_and_build": ("tests/unit/project",),
-    "volume_writers": ("tests/unit/histories",),
-}
+#: The unit tests that are marked `full` belong to these campaigns; all others to `crashes`.
+UNIT_TESTS = {"project": "manual_and_build", "histories": "volume_writers"}
 
 
 def git(*words: str) -> str:
     return subprocess.check_output(["git", *words], cwd=PROJECT, text=True).strip()
 
 
-def files_of(name: str) -> list[Path]:
-    """The campaign's files of tests, in the order in which they begin."""
-    folder = Path(__file__).with_name(name)
-    first = [folder / f"{stem}.py" for stem in LONGEST.get(name, ())]
-    return first + sorted(set(folder.glob("test_*.py")) - set(first))
+def campaign_of(test: str) -> str:
+    _, kind, folder, *_ = test.split("/")
+    return folder if kind == "campaigns" else UNIT_TESTS.get(folder, "crashes")
 
 
-def run_pytest(name: str, progress_file: Path) -> int:
-    """Run the tests of the campaign that have not passed yet, and return pytest's exit code."""
+def files_of(*names: str) -> list[Path]:
+    """The campaigns' tests, in the order in which they begin."""
+    here = Path(__file__).parent
+    first = [here / name / f"{stem}.py" for name in names for stem in LONGEST.get(name, ())]
+    others = [file for name in names for file in sorted(here.glob(f"{name}/test_*.py"))]
+    unit = sorted((*PROJECT.glob("tests/unit/[a-z]*/"), *PROJECT.glob("tests/unit/test_*.py")))
+    unit = [path for path in unit if campaign_of(str(path.relative_to(PROJECT))) in names]
+    return list(dict.fromkeys([*first, *others, *unit]))
+
+
+def run_pytest(names: list[str], workers: int, seed: str, progress_file: Path) -> int:
+    """Run the tests that have not passed yet, and return pytest's exit code."""
     progress_file.parent.mkdir(parents=True, exist_ok=True)
-    workers = FEWER_STREAMS.get(name, USUAL_STREAMS)
     command = [sys.executable, "-m", "pytest", "-m", "full", f"-n{workers}"]
     command += ["--dist=loadgroup", "--no-loadscope-reorder"]
     command += ["-p", progress.__name__, f"--progress={progress_file}"]
-    command += [*map(str, files_of(name)), *UNIT_TESTS.get(name, ())]
-    with subprocess.Popen(command, cwd=PROJECT) as process:
+    if seed != "all":
+        command += ["-p", draw.__name__, f"--draw={seed}"]
+    with subprocess.Popen([*command, *files_of(*names)], cwd=PROJECT) as process:
         # Ctrl-C reaches pytest, too, which needs time to remove its machines.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         return process.wait()
@@ -90,35 +93,47 @@ def with_row(page: str, name: str, *cells: str) -> str:
     return changed
 
 
-def main(words: list[str]) -> int:
-    if len(words) != 1 or words[0] not in NAMES:
-        print(f"make campaign NAME=…, with one of: {', '.join(NAMES)}", file=sys.stderr)
-        return 2
-    [name] = words
-    commit = git("rev-parse", "--short=8", "HEAD")
-    has_changes = bool(git("status", "--porcelain", *ALL_BUT_THE_PAGE))
-    file = PROGRESS / f"{name}-{commit}.jsonl"
-    if has_changes:  # its results say nothing about the commit, nor about other changes
-        commit += " with changes"
-        file = PROGRESS / f"{name}-with-changes.jsonl"
+def run_together(names: list[str], workers: int, seed: str) -> int:
+    """Run campaigns in the same streams, and write their rows. Returns pytest's exit code."""
+    program = git("log", "-1", "--format=%h", "--abbrev=8", *PROGRAM)
+    file = PROGRESS / f"{names[0]}+{len(names)}-{seed}-{git('rev-parse', '--short', 'HEAD')}.jsonl"
+    if git("status", "--porcelain", *ALL_BUT_THE_PAGE):
+        program += " with changes"  # its results say nothing about the commit, or other changes
+        file = PROGRESS / "with-changes.jsonl"
         file.unlink(missing_ok=True)
     if file.exists():
         print(f"Continuing the interrupted run: {progress.summary(progress.read(file))} so far.")
 
-    code = run_pytest(name, file)
+    code = run_pytest(names, workers, seed, file)
     if code not in FINISHED:
-        if code == pytest.ExitCode.INTERRUPTED and not has_changes:
-            print(f"To continue on this commit: make campaign NAME={name}", file=sys.stderr)
         return code
-
     results = progress.read(file)
-    summary = progress.summary(results)
-    minutes = f"{results[-1].campaign_s / 60:.0f}"
-    run = f"{time.strftime('%F')}, {commit}"
-    PAGE.write_text(with_row(PAGE.read_text("utf-8"), name, run, minutes, summary), "utf-8")
+    for name in names:
+        own = [result for result in results if campaign_of(result.test) == name]
+        share = sum(each.took_s for each in own) / sum(each.took_s for each in results)
+        minutes, summary = f"{share * results[-1].campaign_s / 60:.0f}", progress.summary(own)
+        page = with_row(PAGE.read_text("utf-8"), name, program, seed, minutes, summary)
+        PAGE.write_text(page, "utf-8")
+        print(f"{name}: {summary}, in {minutes} minutes")
     file.unlink()
-    print(f"{name}: {summary}, in {minutes} minutes")
     return int(any(result.outcome == "failed" for result in results))
+
+
+def main(words: list[str]) -> int:
+    names = NAMES if words == ["all"] else words
+    if not names or not set(names) <= set(NAMES):
+        print(f"make campaign NAME=…, with all or some of: {', '.join(NAMES)}", file=sys.stderr)
+        return 2
+    by_workers: dict[int, list[str]] = {}
+    for name in names:
+        by_workers.setdefault(FEWER_STREAMS.get(name, USUAL_STREAMS), []).append(name)
+    worst = 0
+    for workers, together in sorted(by_workers.items()):  # the longest run is the last
+        code = run_together(together, workers, os.environ.get("DRAW") or __version__)
+        if code not in FINISHED:
+            return code
+        worst = max(worst, code)
+    return worst
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,6 +23,7 @@ class Result(NamedTuple):
     test: str  # its node id
     outcome: str  # one of OUTCOMES
     campaign_s: float  # how long the campaign had run by then, without the interruptions
+    took_s: float  # in its stream, with its fixtures
 
 
 def read(file: Path) -> list[Result]:
@@ -49,6 +50,7 @@ class Recorder:
         earlier_s = max((result.campaign_s for result in read(file)), default=0)
         self._began = time.monotonic() - earlier_s
         self._outcomes: dict[str, str] = {}
+        self._took_s: defaultdict[str, float] = defaultdict(float)
         self._is_interrupted = False
 
     def pytest_testnodedown(self, error: object) -> None:
@@ -59,12 +61,14 @@ class Recorder:
         if self._is_interrupted:
             return
         test = without_group(report.nodeid)
+        self._took_s[test] += report.duration
         if not report.passed:
             is_known_miss = report.skipped and hasattr(report, "wasxfail")
             self._outcomes[test] = "known misses" if is_known_miss else report.outcome
         if report.failed or report.when == "teardown":
             outcome = self._outcomes.get(test, "passed")
-            line = json.dumps(Result(test, outcome, round(time.monotonic() - self._began)))
+            campaign_s = round(time.monotonic() - self._began)
+            line = json.dumps(Result(test, outcome, campaign_s, round(self._took_s.pop(test), 3)))
             with self._file.open("a", encoding="utf-8") as opened:
                 opened.write(f"\n{line}")
 

@@ -1,4 +1,4 @@
-"""The last release leaves applications, volumes, releases and backups, and is upgraded."""
+"""The last release leaves applications, volumes, bind mounts, releases and backups."""
 
 from __future__ import annotations
 
@@ -21,6 +21,12 @@ services:
     stop_signal: KILL
     configs: [{{source: index, target: /www/index.html}}]
     deploy: {{replicas: 2, endpoint_mode: dnsrr, placement: {{max_replicas_per_node: 1}}}}
+  files:
+    image: {cluster.BOX_IMAGE}
+    command: sh -c 'echo started >>/bound/log; echo started >>/anonymous/log; exec sleep 1d'
+    stop_signal: KILL
+    volumes: [/srv/files:/bound, /anonymous]
+    deploy: {{endpoint_mode: dnsrr, placement: {{constraints: [node.hostname==worker1]}}}}
 configs:
   index: {{content: welcome}}
 """
@@ -77,7 +83,9 @@ def test_no_service_restarts(owner):
 
 def test_ps_lists_the_services(owner):
     listed = ps(owner) | ps(owner, "pages")
-    assert {key: each["state"] for key, each in listed.items()} == {"db": "up", "web": "up"}
+    assert {key: each["state"] for key, each in listed.items()} == dict.fromkeys(
+        ("db", "web", "files"), "up"
+    )
 
 
 def test_deploying_the_same_files_restarts_nothing(owner):
@@ -86,9 +94,10 @@ def test_deploying_the_same_files_restarts_nothing(owner):
     assert containers(owner) == before
 
 
-def test_rollback_returns_to_a_stored_release_and_keeps_the_data(owner):
-    owner.laptop.must("nodeagent rollback demo shop --yes")
-    assert (running_release(owner, "shop_db"), words(owner)) == (1, "saved later")
+def test_rollback_returns_to_each_stored_release_and_keeps_the_data(owner):
+    for option, release in (("", 1), ("--to 2", 2), ("--to 1", 1)):
+        owner.laptop.must(f"nodeagent rollback demo shop {option} --yes")
+        assert (running_release(owner, "shop_db"), words(owner)) == (release, "saved later")
 
 
 def test_a_volume_is_restored(owner, backup_time):
@@ -101,6 +110,8 @@ def test_a_removed_stack_is_restored(owner, backup_time):
     owner.laptop.must(f"nodeagent restore demo pages --at {backup_time}")
     for machine in owner.machines.values():
         assert volumes.run_in(machine, "pages_web", "wget", "-qO-", "127.0.0.1") == "welcome"
+    logs = volumes.run_in(owner["worker1"], "pages_files", "cat", "/bound/log", "/anonymous/log")
+    assert logs.split() == ["started"] * 4, "once before the backup, and once now"
 
 
 def test_a_new_release_is_deployed(owner):

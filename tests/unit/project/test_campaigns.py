@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns import __main__ as campaigns
-from tests.campaigns import progress
+from tests.campaigns import draw, progress
 
 #: Each test notes that it has run. In the first run, one fails and one is interrupted.
 NOTE = """
@@ -63,3 +63,11 @@ def test_an_interrupted_campaign_is_continued(tmp_path: Path, workers: str) -> N
 def test_each_campaign_has_its_row_and_its_files(name: str) -> None:
     assert "new cell" in campaigns.with_row(campaigns.PAGE.read_text("utf-8"), name, "new cell")
     assert [file for file in campaigns.files_of(name) if not file.exists()] == []
+
+
+@pytest.mark.parametrize("name", [*draw.CASES, *draw.VARIANTS, *draw.MEASUREMENTS])
+def test_the_draw_names_what_exists(name: str) -> None:
+    path, _, test = name.partition("[")[0].partition("::")
+    there = Path(draw.__file__).parent / path
+    assert there.exists()
+    assert not test or f"def {test}" in there.read_text("utf-8")

@@ -1,0 +1,93 @@
+"""Draws a part of each large table by a seed, so that all campaigns fit into a working day.
+
+As a plugin of pytest, with `--draw SEED`, it leaves out the other cases and the measurements.
+"""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+
+from tests.node_ids import without_group
+
+_UNIT = "../unit"
+#: How many cases of a test are drawn. For a file or a folder, that many of each of its tests.
+CASES = {
+    "compose_behaviour/test_like_compose.py": 14,
+    "daily_work/test_long_logs.py": 2,
+    "deploy/test_public_files.py": 50,
+    "diagnose_changes/test_breaking_changes.py": 5,
+    "diagnose_nodes/test_hard_cases.py": 2,
+    "diagnose_nodes/test_listed_faults.py": 25,
+    "diagnose_services/test_advice.py": 10,
+    "directories/test_databases.py": 3,
+    "engines/test_engine_options.py::test_an_option": 2,
+    "engines/test_engine_options.py::test_engine_options_end": 50,
+    "engines/test_engine_options.py::test_the_engine_step": 1,
+    "networks/test_ports.py::test_the_firewall_holds_without": 3,
+    "public_reports/": 3,
+    "recover/": 1,
+    "volume_failures/test_kills_and_outages.py": 3,
+    f"{_UNIT}/agent/": 8,
+    f"{_UNIT}/clusters/": 8,
+    f"{_UNIT}/histories/": 10,
+    f"{_UNIT}/laptop/": 15,
+}
+#: The fixture that repeats these tests on several Engines, systems or versions. One is drawn.
+VARIANTS = {
+    "deploy/test_compose_keys.py": "pair",
+    "deploy/test_like_compose.py": "pair",
+    "deploy/test_obstacles.py": "pair",
+    "deploy/test_plans.py": "pair",
+    "engines/test_each_engine.py": "machine",
+    "jobs/test_runs.py": "shop",
+    "manual_and_build/test_lab.py": "each",
+    "networks/test_dns.py": "two",
+    "volume_failures/test_restic.py": "versioned",
+}
+#: These take a figure or a picture for the manual. Other tests cover what they do.
+MEASUREMENTS = (
+    "manual_and_build/test_readme_backups.py",
+    "networks/test_cluster_ports.py::test_bootstrap_is_timed",
+    "networks/test_encryption.py::test_the_tunnels_speed",
+    "networks/test_encryption.py::test_what_200_peers_cost",
+    "networks/test_ports.py::test_the_firewall_costs_no_speed",
+    "volume_backups/test_databases.py::test_postgresql_opens_from_each_backup[1 GB]",
+    "volume_backups/test_move_downtime.py",
+    "volume_backups/test_time.py",
+)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--draw", help="the seed")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]):
+    """Draws before any other selection, so that an interrupted run continues the same draw."""
+    seed = config.getoption("draw")
+    tables: dict[tuple[str, int], dict[str, list[pytest.Item]]] = {}
+    left_out = {item for item in items if _name(item).startswith(MEASUREMENTS)}
+    for item in items:
+        name, params = _name(item), getattr(getattr(item, "callspec", None), "params", {})
+        for prefix, count in CASES.items():
+            if name.startswith(prefix):
+                tables.setdefault((name.partition("[")[0], count), {})[name] = [item]
+        for prefix, fixture in VARIANTS.items():
+            if name.startswith(prefix) and fixture in params:
+                tables.setdefault((prefix, 1), {}).setdefault(str(params[fixture]), []).append(item)
+    for (title, count), cases in tables.items():
+        names = sorted(cases)
+        random.Random(f"{seed} {title}").shuffle(names)
+        left_out.update(item for name in names[count:] for item in cases[name])
+    config.hook.pytest_deselected(items=list(left_out))
+    items[:] = [item for item in items if item not in left_out]
+    return (yield)
+
+
+def _name(item: pytest.Item) -> str:
+    """The test's id, from this folder."""
+    path = item.path.relative_to(Path(__file__).parent, walk_up=True)
+    return f"{path}::{without_group(item.nodeid).partition('::')[2]}"
