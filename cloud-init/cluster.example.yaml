@@ -9,5 +9,5 @@ datacenter: nyc3
 ports:
   cluster: closed                  # only the nodes reach the ports of Consul and the Swarm
 agent:
-  url: https://example.com/nodeagent-0.7.0-x86_64.pyz
+  url: https://example.com/nodeagent-0.8.0-x86_64.pyz
   sha256: "0000000000000000000000000000000000000000000000000000000000000000"

@@ -45,7 +45,7 @@ write_files:
       "engine": "docker-ce",
       "nft": "nftables",
       "secrets": "/opt/nodeagent/user-data/secrets.json",
-      "url": "https://example.com/nodeagent-0.7.0-x86_64.pyz",
+      "url": "https://example.com/nodeagent-0.8.0-x86_64.pyz",
       "sha256": "0000000000000000000000000000000000000000000000000000000000000000"
     }
 - path: /opt/nodeagent/user-data/docker.asc

@@ -1,7 +1,7 @@
 # Builds a DigitalOcean snapshot for droplets that become nodes as soon as they have booted:
 #
 #   export DIGITALOCEAN_API_TOKEN=...        # DIGITALOCEAN_TOKEN for Packer 1.7 and newer
-#   packer build -var release=nodeagent-0.7.0-x86_64.pyz -var cluster=cluster.yaml \
+#   packer build -var release=nodeagent-0.8.0-x86_64.pyz -var cluster=cluster.yaml \
 #     packer/digitalocean.pkr.hcl
 
 variable "release" {

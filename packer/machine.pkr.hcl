@@ -1,7 +1,7 @@
 # Prepares and seals any machine over SSH. Afterwards, shut it down and copy its disk.
 #
 #   packer build -var host=192.0.2.7 -var key=~/.ssh/id_ed25519 \
-#     -var release=nodeagent-0.7.0-x86_64.pyz -var cluster=cluster.yaml packer/machine.pkr.hcl
+#     -var release=nodeagent-0.8.0-x86_64.pyz -var cluster=cluster.yaml packer/machine.pkr.hcl
 
 variable "release" {
   type        = string
