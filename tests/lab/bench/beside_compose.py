@@ -78,6 +78,8 @@ def _measure_outages(owner: Owner, column: str, table: Table) -> None:
     caddyfile = f":80 {{\n{''.join(routes)}}}\n"
     urls = {name: f"http://{owner['server1'].address}/{name}" for name in KINDS}
 
+    owner["server1"].write(str(owner.laptop.home / "compose.caddy"), caddyfile)  # it is mounted
+
     def release(answer: str) -> None:
         services = {}
         for name, (has_check, has_volume, handles_sigterm) in KINDS.items():
