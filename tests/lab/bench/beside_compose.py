@@ -80,11 +80,12 @@ def _measure_outages(owner: Owner, column: str, table: Table) -> None:
 
     owner["server1"].write(str(owner.laptop.home / "compose.caddy"), caddyfile)  # it is mounted
 
-    def release(answer: str) -> None:
+    def release(with_handler: str, without: str) -> None:
         services = {}
         for name, (has_check, has_volume, handles_sigterm) in KINDS.items():
             keys = {"healthcheck": CHECK} if has_check else {}
             volumes = [f"{name}:/data"] * has_volume
+            answer = with_handler if handles_sigterm else without
             services[name] = server(
                 answer, handles_sigterm=handles_sigterm, volumes=volumes, **keys
             )
@@ -92,10 +93,12 @@ def _measure_outages(owner: Owner, column: str, table: Table) -> None:
         _up(owner, column, served_releases.write_stack(home, column.lower(), services, caddyfile))
         wait_until(lambda: all(fetches(owner.lab, it, "-f") for it in urls.values()), 60, "answers")
 
-    release("old")
+    release("old", "old")
     file = owner.laptop.home / "answers"
     with served_releases.requesting(owner.lab, file, list(urls.values()), PER_S) as answers:
-        release("new")
+        # Compose starts no container until all have stopped, which takes 10 s without a handler.
+        release("new", "old")
+        release("new", "new")
     for name, kind in KINDS.items():
         words = ("health check", "volume", "handler")
         row = ", ".join(f"{'no ' * (not has)}{word}" for has, word in zip(kind, words, strict=True))
