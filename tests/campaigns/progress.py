@@ -62,6 +62,9 @@ class Recorder:
             return
         test = without_group(report.nodeid)
         self._took_s[test] += report.duration
+        if report.failed:  # pytest would show it only at the end of a long run
+            with self._file.with_suffix(".failures").open("a", encoding="utf-8") as opened:
+                opened.write(f"\n== {test}\n{report.longreprtext}\n{report.capstdout}\n")
         if not report.passed:
             is_known_miss = report.skipped and hasattr(report, "wasxfail")
             self._outcomes[test] = "known misses" if is_known_miss else report.outcome
