@@ -31,7 +31,7 @@ LONGEST = {
     "crashes": ("test_kills", "test_soak", "test_hung"),
     # It also has to end before its stream makes the other files' cluster, which has the same names.
     "daily_work": ("test_one_off",),
-    "deploy": ("test_ingress", "test_no_outage"),
+    "deploy": ("test_no_outage",),
     "diagnose_nodes": ("test_listed_faults", "test_hard_cases"),
     "diagnose_services": ("test_public_stacks",),
     "directories": ("test_databases", "test_trees"),

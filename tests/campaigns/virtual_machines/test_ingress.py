@@ -1,4 +1,7 @@
-"""Releases and ports through `ingress`, in a cluster from user-data with the default settings."""
+"""Releases and ports through `ingress`, in a cluster from user-data with the default settings.
+
+Beside other clusters, these machines are too slow to accept 20 connections a second.
+"""
 
 from __future__ import annotations
 
