@@ -50,7 +50,7 @@ def test_each_node_is_updated_once_and_a_retry_continues(owner):
     assert len(server.sh("docker service ls -q").split()) == COUNT
 
     began = time.monotonic()
-    assert "No service changes." in owner.laptop.must(DEPLOY)
+    assert "many_s" not in owner.laptop.must(DEPLOY), "only a changed service is listed"
     print(f"unchanged: {time.monotonic() - began:.1f} s")
     owner.laptop.must("nodeagent undeploy demo many --yes")
     assert server.sh("docker service ls -q") == ""
