@@ -18,6 +18,7 @@ from tests.campaigns.guides.conftest import (
 )
 from tests.lab.rig import pages
 from tests.lab.rig.lab import Machine
+from tests.lab.scenarios.published_ports import scan
 from tests.lab.scenarios.volumes import Owner, wait_forgotten
 from tests.lab.standins import pebble, standin_images
 from tests.lab.standins.laptop import Background
@@ -104,10 +105,11 @@ def test_the_stack_takes_over_every_row_and_file(owner: Owner, from_compose: Rea
     assert data_in_stack(owner, "shop") == before
 
 
-def test_the_database_is_reached_only_through_the_tunnel(
+def test_the_database_is_reached_only_on_its_node_and_through_the_tunnel(
     owner: Owner, from_compose: Reader
 ) -> None:
-    assert not owner["server1"].sh("ss -Hltn sport = :5432")
+    assert scan(owner.lab, "80,5432", at=SERVER) == {f"{SERVER} 80/tcp"}
+    owner["server1"].run("timeout", "20", "bash", "-c", ": <>/dev/tcp/127.0.0.1/5432")
     with tunnel(from_compose):
         psql = from_compose.left.pop(0).text
         assert "no password supplied" in owner.laptop.type(f"{psql.strip()} --no-password")
