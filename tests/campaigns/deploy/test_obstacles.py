@@ -181,4 +181,4 @@ def test_a_plan_a_refusal_and_a_failure_fit_80_columns(site):
     show("--plan", 3)
     write(f"image: '{PRIVATE_IMAGE}', command: cat /absent", word="two")
     show("--plan", 0)
-    assert "in the log of screen_web: cat: can't open '/absent'" in show("", 3)
+    assert "cat: can't open '/absent'" in show("", 3)

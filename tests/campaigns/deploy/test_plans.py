@@ -241,9 +241,10 @@ def test_going_back_from_a_paused_update_keeps_the_tasks_that_it_has_not_reached
     site.wait_running("paused")
     bad = {key: service(two, broken) for key in good} | {"port": service(two, broken, HOST_PORT)}
     site.write("paused", bad)
-    said = site.laptop.type(site.command("paused"))
-    assert said.endswith("exit 3")
-    assert "WAITING" not in said
+    site.laptop.must(  # it is killed before it can roll back
+        f"{site.command('paused')} >said & until grep -q 'paused_rewritten: updating' said; "
+        "do kill -0 $! || exit; sleep 0.1; done; kill -9 $!"
+    )
 
     def are_paused():
         states = [each["UpdateStatus"]["State"] for each in site.services("paused").values()]

@@ -145,7 +145,7 @@ def test_without_the_first_server_it_deploys_and_the_database_waits_for_its_node
     wait_until(lambda: owner["server2"].sh(state, check=False) == "down", 120, "server1 to be down")
     said = owner.laptop.type(f"TOKEN=four {DEPLOY}")
     assert said.endswith("exit 3")
-    assert re.search(r"through server[23]", said)
+    assert "site_migrate: succeeded" in said, "another server has taken the deployment"
     assert "on server1, which is down" in " ".join(said.split())
     for name in ("server2", "server3", "worker1"):
         assert owner[name].sh("docker ps -qf name=site_db") == ""

@@ -177,7 +177,8 @@ def test_the_site_gets_a_certificate_and_keeps_it(
     redirect = laptop.must(f"curl --write-out '%{{redirect_url}} ' http://{DOMAIN}/version")
     assert redirect.split()[0] == f"https://{DOMAIN}/version"
 
-    caddyfile.write_text(caddyfile.read_text().replace("web:8080", "web:8080\n\theader Edited yes"))
+    edited = caddyfile.read_text().replace("reverse_proxy", "header Edited yes\n\treverse_proxy")
+    caddyfile.write_text(edited)
     laptop.must(deploy)  # the CA is gone, so only the stored certificate can verify
     reader.type(pages.Command(f"curl https://{DOMAIN} --head --http1.1", ("Edited: yes",)))
 
