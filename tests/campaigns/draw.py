@@ -47,8 +47,9 @@ VARIANTS = {
     "networks/test_dns.py": "two",
     "volume_failures/test_restic.py": "versioned",
 }
-#: These take a figure or a picture for the manual. Other tests cover what they do.
+#: These take a figure or a picture for the manual, or measure what another test can find.
 MEASUREMENTS = (
+    "directories/test_trees_on_0_7_0.py",
     "manual_and_build/test_readme_backups.py",
     "networks/test_cluster_ports.py::test_bootstrap_is_timed",
     "networks/test_encryption.py::test_the_tunnels_speed",
