@@ -60,14 +60,13 @@ def campaign_of(test: str) -> str:
     return folder if kind == "campaigns" else UNIT_TESTS.get(folder, "crashes")
 
 
-def files_of(*names: str) -> list[Path]:
-    """The campaigns' tests, in the order in which they begin."""
-    here = Path(__file__).parent
-    first = [here / name / f"{stem}.py" for name in names for stem in LONGEST.get(name, ())]
-    others = [file for name in names for file in sorted(here.glob(f"{name}/test_*.py"))]
+def files_of(name: str) -> list[Path]:
+    """The campaign's tests, in the order in which they begin."""
+    folder = Path(__file__).parent / name
+    first = [folder / f"{stem}.py" for stem in LONGEST.get(name, ())]
     unit = sorted((*PROJECT.glob("tests/unit/[a-z]*/"), *PROJECT.glob("tests/unit/test_*.py")))
-    unit = [path for path in unit if campaign_of(str(path.relative_to(PROJECT))) in names]
-    return list(dict.fromkeys([*first, *others, *unit]))
+    unit = [path for path in unit if campaign_of(str(path.relative_to(PROJECT))) == name]
+    return list(dict.fromkeys([*first, *sorted(folder.glob("test_*.py")), *unit]))
 
 
 def run_pytest(names: list[str], workers: int, seed: str, progress_file: Path) -> int:
@@ -78,7 +77,8 @@ def run_pytest(names: list[str], workers: int, seed: str, progress_file: Path) -
     command += ["-p", progress.__name__, f"--progress={progress_file}"]
     if seed != "all":
         command += ["-p", draw.__name__, f"--draw={seed}"]
-    with subprocess.Popen([*command, *files_of(*names)], cwd=PROJECT) as process:
+    files = [file for name in names for file in files_of(name)]
+    with subprocess.Popen([*command, *files], cwd=PROJECT) as process:
         # Ctrl-C reaches pytest, too, which needs time to remove its machines.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         return process.wait()
@@ -94,7 +94,10 @@ def with_row(page: str, name: str, *cells: str) -> str:
 
 
 def run_together(names: list[str], workers: int, seed: str) -> int:
-    """Run campaigns in the same streams, and write their rows. Returns pytest's exit code."""
+    """Run campaigns in the same streams, and write the rows of those that have ended.
+
+    Returns pytest's exit code.
+    """
     program = git("log", "-1", "--format=%h", "--abbrev=8", *PROGRAM)
     file = PROGRESS / f"{names[0]}+{len(names)}-{seed}-{git('rev-parse', '--short', 'HEAD')}.jsonl"
     if git("status", "--porcelain", *ALL_BUT_THE_PAGE):
@@ -105,16 +108,17 @@ def run_together(names: list[str], workers: int, seed: str) -> int:
         print(f"Continuing the interrupted run: {progress.summary(progress.read(file))} so far.")
 
     code = run_pytest(names, workers, seed, file)
-    if code not in FINISHED:
-        return code
     results = progress.read(file)
-    for name in names:
+    unfinished = {campaign_of(test) for test in progress.not_run(file)} if results else set(names)
+    for name in sorted(set(names) - unfinished):
         own = [result for result in results if campaign_of(result.test) == name]
         share = sum(each.took_s for each in own) / sum(each.took_s for each in results)
         minutes, summary = f"{share * results[-1].campaign_s / 60:.0f}", progress.summary(own)
         page = with_row(PAGE.read_text("utf-8"), name, program, seed, minutes, summary)
         PAGE.write_text(page, "utf-8")
         print(f"{name}: {summary}, in {minutes} minutes")
+    if code not in FINISHED:
+        return code
     file.unlink()
     return int(any(result.outcome == "failed" for result in results))
 

@@ -32,6 +32,12 @@ def read(file: Path) -> list[Result]:
     return [Result(*json.loads(line)) for line in lines if line.endswith("]")]
 
 
+def not_run(file: Path) -> set[str]:
+    """Return the tests of the run that have no result yet."""
+    selected = json.loads(file.with_suffix(".selected").read_text("utf-8"))
+    return set(selected) - {result.test for result in read(file)}
+
+
 def summary(results: list[Result]) -> str:
     """Return the counts, and the files with a failure. Passing later does not undo a failure."""
     failed = {result.test for result in results if result.outcome == "failed"}
@@ -87,7 +93,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(trylast=True)  # after `-m` has made its selection
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    outcomes = {result.test: result.outcome for result in read(config.getoption("progress"))}
+    file = config.getoption("progress")
+    selected = [without_group(item.nodeid) for item in items]
+    file.with_suffix(".selected").write_text(json.dumps(selected), "utf-8")
+    outcomes = {result.test: result.outcome for result in read(file)}
     to_do = {item for item in items if outcomes.get(without_group(item.nodeid)) in (None, "failed")}
     restarted = {item.path for item in to_do if item.get_closest_marker("in_order")}
     to_do.update(item for item in items if item.path in restarted)

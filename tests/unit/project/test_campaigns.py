@@ -48,6 +48,7 @@ def test_an_interrupted_campaign_is_continued(tmp_path: Path, workers: str) -> N
     environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(campaigns.PROJECT)}
 
     assert subprocess.run(command, cwd=tmp_path, env=environment).returncode == 2
+    assert progress.not_run(file) == {"test_b.py::test_is_interrupted"}
     (tmp_path / "ran").unlink()
     (tmp_path / "second-run").touch()
     with file.open("a") as opened:
@@ -56,6 +57,7 @@ def test_an_interrupted_campaign_is_continued(tmp_path: Path, workers: str) -> N
 
     ran = (tmp_path / "ran").read_text().split()
     assert ran == ["test_fails", "test_prepares", "test_is_interrupted"]
+    assert progress.not_run(file) == set()
     assert progress.summary(progress.read(file)) == "3 passed, 1 known misses, 1 failed (test_a)"
 
 
