@@ -1,5 +1,7 @@
 """How Sphinx makes a site of docs/: `make docs`."""
 
+from pathlib import Path
+
 from docutils import nodes
 from sphinx.application import Sphinx
 
@@ -32,5 +34,17 @@ def colour_commands(_app: Sphinx, page: nodes.document) -> None:
             block["language"] = "bash"
 
 
+def link_to_the_front_page(_app: Sphinx, _page: str, text: list[str]) -> None:
+    """On the site, the README is the front page."""
+    text[0] = text[0].replace("](../README.md", "](index.md")
+
+
+def link_from_the_front_page(_app: Sphinx, _file: Path, _page: str, text: list[str]) -> None:
+    """CONTRIBUTING.md is not a page of the site, so it is offered as a file."""
+    text[0] = text[0].replace("](CONTRIBUTING.md", "](path:../CONTRIBUTING.md")
+
+
 def setup(app: Sphinx) -> None:
+    app.connect("source-read", link_to_the_front_page)
+    app.connect("include-read", link_from_the_front_page)
     app.connect("doctree-read", colour_commands)
