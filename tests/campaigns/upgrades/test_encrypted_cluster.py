@@ -35,7 +35,7 @@ def test_an_encrypted_cluster_with_volumes_is_upgraded_under_a_client(
 ) -> None:
     """The client asks a server, so that each request goes through the tunnel to the worker."""
     laptop = owner.laptop
-    owner.rent({"server1": 11, "server2": 12, "server3": 13, "worker1": 21}, for_wireguard=True)
+    owner.rent({"server1": 11, "worker1": 21}, for_wireguard=True)
     server, worker = owner["server1"], owner["worker1"]
     laptop.must("echo 'network: {encryption: wireguard}' >>demo/cluster.yaml")
     laptop.must("nodeagent bootstrap demo machines.txt --open")
