@@ -1,4 +1,4 @@
-"""Backups are taken whatever goes on: on a full disk, at a power cut, in a flood of services."""
+"""Backups are taken despite failing commands, a full disk, a power cut or a flood of services."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ import pytest
 from nodeagent.core import paths
 from tests.lab.clusters import cluster, owners_machines
 from tests.lab.clusters.owners_machines import Site
+from tests.lab.observers.diagnosis import wait_healthy
+from tests.lab.rig import pages
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import backups
@@ -22,6 +24,7 @@ from tests.lab.scenarios.backups import (
     wait_on_all_nodes,
     wait_said,
 )
+from tests.shared_cluster import HEALTHY_S
 
 pytestmark = pytest.mark.in_order
 
@@ -31,12 +34,44 @@ ADDRESSES = address_plan("t", 14, 3, 1)
 @pytest.fixture(scope="module")
 def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with owners_machines.site(
-        lab, tmp_path_factory.mktemp("owner"), backups={"every": "1m"}
+        lab, tmp_path_factory.mktemp("owner"), backups={"every": "never"}
     ) as made:
         made.begin(ADDRESSES)
         backups.deploy(made["server-t1"], "worker-t1")
         backups.wait_stack(made.machines.values(), "worker-t1")
         yield made
+
+
+def test_failing_backup_commands_are_reported_and_cost_no_backup(site: Site) -> None:
+    server = site["server-t1"]
+    before = "echo half >shop.sql; test -e /root/well || { echo no database; exit 3; }"
+    ask_for(site, before=before, send="test -e /root/well")
+    notes = f"--replicas 0 --name notes --mount src=kept,dst=/data {cluster.BOX_IMAGE}"
+    server.sh(f"docker service create -d --no-resolve-image --endpoint-mode dnsrr {notes}")
+    failed = server.run("nodeagent", "backup", "--now", check=False, timeout_s=60)
+    assert failed.returncode == 6
+    volumes = "volumes are not backed up: kept of notes"
+    assert volumes in failed.stderr
+    assert f"{volumes}; on new machines" in server.sh(f"nodeagent backup {failed.stdout.strip()}")
+    assert opened(cluster.inside(server, failed.stdout.strip())).files == []
+    assert listed(server)["failures"] == {
+        "backups.before": "exit code 3: no database",
+        "backups.send": "exit code 1",
+    }
+    wait_said(site["worker-t1"], "nodeagent status --cluster", "backups.send has failed")
+    assert "no database" not in site["worker-t1"].sh("nodeagent backup --json || [ $? = 4 ]")
+    wait_said(server, "nodeagent diagnose --only swarm.backups", "nodeagent backup --now")
+    for command in ("backup", "status --cluster", "diagnose --only swarm.backups"):
+        wait_said(server, f"nodeagent {command}", volumes)
+    server.sh("docker service rm notes")
+
+    server.write("/root/well", "")
+    backup = site.take_away(server)  # as diagnose advises
+    wait_said(server, "nodeagent diagnose --only swarm.backups", "OK")
+    unpack = pages.printed("backups.md", "--unpack")
+    server.sh(f"cd /root; cp {paths.SECRETS} .; cp {paths.BACKUPS / backup.name} demo.backup")
+    assert server.sh(f"cd /root; {unpack.strip()} >/dev/null; cat dumps/shop.sql") == "half"
+    wait_healthy(server, HEALTHY_S)
 
 
 def test_restic_sends_backups_away(site: Site) -> None:
