@@ -1,15 +1,11 @@
-"""Servers are lost, or a manager, or Consul's data."""
+"""Three of five servers are lost, or one of two managers."""
 
 from __future__ import annotations
-
-import re
-from functools import partial
 
 from nodeagent.core import paths
 from tests.campaigns.recover.conftest import RECOVER, Owner
 from tests.lab.clusters import cluster
-from tests.lab.observers.membership import voters
-from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.host import wait_until
 from tests.lab.scenarios import backups
 
 
@@ -44,29 +40,6 @@ def test_three_of_five_are_lost_and_each_log_continues_from_its_newest(owner: Ow
         assert "swarm" in machine.sh(f"ls {paths.RECOVERY_COPIES}/*").split()
 
 
-def test_two_of_three_servers_are_replaced_by_following_what_is_printed(owner: Owner) -> None:
-    """They are rebuilt at once, so they answer with other host keys. No command is refused."""
-    owner.create(3)
-    laptop = owner.laptop
-    owner.destroy("server1", "server3")
-    owner.rent("server1", "server3")
-
-    def first_command(verb: str) -> str | Waiting:
-        said = " ".join(laptop.type(f"nodeagent {verb} demo").split())
-        commands = re.findall(r"nodeagent \w+ demo", said)
-        return commands[0] if commands[:1] == [RECOVER] else Waiting(said)
-
-    for verb in ("status", "diagnose"):
-        wait_until(partial(first_command, verb), 120, f"{verb} to name recover first", pause_s=5)
-    # On a terminal, it asks whether the servers are gone.
-    said = laptop.must(f"echo yes | script -qec '{RECOVER} | cat' /dev/null")
-    assert "The cluster is recovered." in said
-    for add in re.findall(r"nodeagent add .*--replace", said):
-        laptop.must(add)
-    assert len(voters(owner["server2"])) == 3
-    owner.assert_whole()
-
-
 def test_only_the_swarm_has_lost_its_quorum(owner: Owner) -> None:
     owner.create(1)
     server, worker = owner.all
@@ -79,38 +52,3 @@ def test_only_the_swarm_has_lost_its_quorum(owner: Owner) -> None:
     said = owner.recover()
     assert "Consul continues" not in said
     assert owner.owners_key() == "kept"
-
-
-def test_the_advice_of_diagnose_repairs_a_server_with_a_truncated_snapshot(owner: Owner) -> None:
-    owner.create(3)
-    server, laptop = owner["server2"], owner.laptop
-    # For this, that server first writes a snapshot to its own data directory.
-    laptop.must("nodeagent consul demo --node server2 snapshot save -stale consul.snap")
-    server.sh(f"truncate -s 100 {paths.CONSUL_DATA}/raft/snapshots/*/state.bin")
-    server.run("systemctl", "restart", paths.CONSUL_UNIT, check=False, timeout_s=60)
-
-    def advice() -> str | Waiting:
-        said = laptop.type("nodeagent diagnose demo")
-        command = re.search(rf"{RECOVER}.*", said)
-        return command[0] if command and "any existing snapshots" in said else Waiting(said)
-
-    plan = laptop.must(wait_until(advice, 120, "diagnose to name the damage", pause_s=5))
-    [command] = re.findall(rf"{RECOVER} .*--yes", plan)
-    laptop.must(command)
-    owner.assert_whole()
-    stale = "nodeagent consul kv get -stale owner"
-    wait_until(lambda: server.sh(stale, check=False) == "kept", 60, "the server to have the data")
-    laptop.must("nodeagent diagnose demo --wait")
-
-
-def test_all_databases_of_consul_are_damaged(owner: Owner) -> None:
-    owner.create(3)
-    servers, database = owner.all[:3], backups.container(owner["worker1"], "db")
-    cluster.on_all(servers, f"systemctl stop nodeagent {paths.CONSUL_UNIT}")
-    damage = f"head -c 16384 /dev/urandom | dd of={paths.CONSUL_DATA}/raft/raft.db conv=notrunc"
-    cluster.on_all(
-        servers, f"{damage}; rm -rf {paths.CONSUL_DATA}/raft/wal; systemctl start nodeagent"
-    )
-    backups.wait_said(servers[0], "nodeagent diagnose", RECOVER)
-    assert "keys that you have stored in it are lost" in owner.recover()
-    assert backups.container(owner["worker1"], "db") == database

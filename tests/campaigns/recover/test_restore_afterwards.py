@@ -38,7 +38,7 @@ def test_a_new_server_restores_the_cluster_and_the_workers_tasks_keep_running(si
     [new] = site.to_restore(backup, {"server6": "10.10.0.16"})
     servers_name.publish(site)
     site.boot([new])
-    cluster.edit_spec(worker, servers=1)  # as docs/restore.md says
+    cluster.edit_spec(worker, servers=1)  # in place of the `push` in docs/restore.md
     cluster.wait_ready(site.all)
     backups.wait_members(new, site.machines)
     backups.wait_stack(site.all, "worker1")
