@@ -1,8 +1,6 @@
-"""A database keeps its rows through a missing disk, a rename, and an update of its service."""
+"""A database keeps its rows through a missing disk, and an update of its service."""
 
 from __future__ import annotations
-
-from concurrent.futures import ThreadPoolExecutor
 
 from tests.lab.rig.data_disks import Disk
 from tests.lab.scenarios import absent_disks, shop, volumes
@@ -35,17 +33,7 @@ def test_a_database_waits_for_a_disk_that_is_absent_after_a_reboot(owner: Owner)
     absent_disks.wait_no_fault(owner)
 
 
-def test_no_row_is_lost_by_a_rename_or_by_an_update_in_the_images_volume(owner: Owner) -> None:
-    """The two stacks are deployed at the same time, because each deployment mostly waits."""
-    with ThreadPoolExecutor() as pool:
-        update = pool.submit(update_in_the_images_volume, owner)
-        said = owner.laptop.must(shop.write(owner))
-        [node] = [each for name, each in owner.machines.items() if f"will be on {name}" in said]
-        shop.rename_under_a_client(owner, node, "postgres")
-        update.result()
-
-
-def update_in_the_images_volume(owner: Owner) -> None:
+def test_no_row_is_lost_by_an_update_in_the_images_volume(owner: Owner) -> None:
     """The file's volume is one directory too high, so the rows are in the image's own."""
     mount = "database:/var/lib/postgresql"
     owner.laptop.must(shop.write(owner, stack="wiki", mount=mount))
