@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.campaigns.images import clusters
-from tests.lab.clusters import cluster
 from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import checkouts
 from tests.lab.scenarios.checkouts import Checkout
@@ -32,22 +31,3 @@ def test_with_storage_the_release_and_the_one_before_come_back(lab: Lab, tmp_pat
         assert pages() == ["release 2", "blue"]
         owner.laptop.must("nodeagent rollback demo site --yes")
         assert pages() == ["release 1", "red"]
-
-
-def test_without_storage_the_restore_names_the_stack_to_deploy(lab: Lab, tmp_path: Path) -> None:
-    with clusters.bootstrapped(lab, tmp_path, clusters.ONE_SERVER) as owner:
-        site = Checkout.clone(owner, "site", checkouts.site(PORT))
-        site.deploy()
-        backup = owner["server1"].sh("nodeagent backup --now", timeout_s=120).strip()
-        (tmp_path / "demo.backup").write_bytes(
-            cluster.inside(owner["server1"], backup).read_bytes()
-        )
-        owner.destroy("server1")
-        owner.rent(NEW_MACHINE, stand_ins=())
-
-        said = owner.laptop.type(f"{RESTORE} --file demo.backup")
-        assert said.endswith("exit 3")
-        assert [line for line in said.splitlines() if "deploy" in line and "site" in line]
-        site.deploy()
-        assert checkouts.page(owner["server2"], PORT) == "release 1"
-        assert checkouts.page(owner["server2"], PORT, "static/style.css") == "red"

@@ -1,4 +1,4 @@
-"""Deployments that once ended with "up" while old code ran, or while a second copy did."""
+"""One server without storage keeps the right images, runs no old code, and is restored."""
 
 from __future__ import annotations
 
@@ -6,18 +6,64 @@ from collections.abc import Iterator
 
 import pytest
 
+from nodeagent.core import paths
+from nodeagent.laptop.deploy.releases.releases import KEPT_RELEASES
+from nodeagent.machine.image_store import references
 from tests.campaigns.images import clusters
+from tests.campaigns.images.test_restored_cluster import NEW_MACHINE, RESTORE
 from tests.lab.clusters import cluster
+from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import checkouts
-from tests.lab.scenarios.checkouts import Checkout, page
+from tests.lab.scenarios.checkouts import MB, Checkout, page
 from tests.lab.scenarios.volumes import Owner
+
+pytestmark = pytest.mark.in_order
+
+RELEASES = 30
+COLLECTION_S = 300
+#: A deployment of a job ends with the job, whereas a service is watched for ten seconds.
+JOB = """\
+services:
+  report:
+    build: .
+    command: cat /www/index.html
+    deploy: {mode: replicated-job, endpoint_mode: dnsrr}
+"""
 
 
 @pytest.fixture(scope="module")
 def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]:
     with clusters.bootstrapped(lab, tmp_path_factory.mktemp("laptop"), clusters.ONE_SERVER) as made:
         yield made
+
+
+def test_after_thirty_releases_the_store_has_only_the_kept_ones(owner: Owner) -> None:
+    """First, so that no other stack's images are deleted while the store is measured."""
+    checkout = Checkout.clone(owner, "reports", {**checkouts.site(0), "compose.yaml": JOB})
+    server = checkouts.manager(owner)
+    store = checkouts.store_of(server)
+    others = store.digests()
+    images = []
+    for number in range(RELEASES):
+        checkout.deploy({**checkouts.filling(1), "index.html": f"release {number}\n"})
+        images.append(references.image_digest(checkout.image("report")))
+    assert len(set(images)) == RELEASES
+    kept = images[-KEPT_RELEASES:]
+    needed = {*kept, *(part.digest for image in kept for part in store.parts(image))}
+
+    def is_collected() -> bool | Waiting:
+        extra = store.digests() - needed - others
+        return not extra or Waiting(f"{len(extra)} blobs too many")
+
+    wait_until(is_collected, COLLECTION_S, "the old releases to be deleted", pause_s=1)
+    assert all(map(store.is_complete, kept))
+    on_disk = int(server.sh(f"du -sb {paths.IMAGE_STORE}").split()[0])
+    assert on_disk < sum(map(store.size, store.digests())) + MB / 2
+    owner.laptop.must("nodeagent undeploy reports --yes")
+
+
+# -- Deployments that once ended with "up" while old code ran, or while a second copy did
 
 
 def site_with(
@@ -105,3 +151,25 @@ def test_a_failed_build_and_a_colleagues_clone_change_nothing(owner: Owner) -> N
     assert "shop-anna" not in owner["server1"].sh("docker service ls")
     assert (site.tasks(), page(owner["server1"], 8005)) == (tasks, "release 1")
     owner.laptop.must("nodeagent undeploy shop --yes")
+
+
+# -- The loss of the server
+
+
+def test_without_storage_the_restore_names_the_stack_to_deploy(owner: Owner) -> None:
+    """Last, because it replaces the server."""
+    site = Checkout.clone(owner, "site", checkouts.site(8001))
+    site.deploy()
+    backup = owner["server1"].sh("nodeagent backup --now", timeout_s=120).strip()
+    (owner.laptop.home / "demo.backup").write_bytes(
+        cluster.inside(owner["server1"], backup).read_bytes()
+    )
+    owner.destroy("server1")
+    owner.rent(NEW_MACHINE, stand_ins=())
+
+    said = owner.laptop.type(f"{RESTORE} --file demo.backup")
+    assert said.endswith("exit 3")
+    assert [line for line in said.splitlines() if "deploy" in line and "site" in line]
+    site.deploy()
+    assert page(owner["server2"], 8001) == "release 1"
+    assert page(owner["server2"], 8001, "static/style.css") == "red"
