@@ -198,6 +198,8 @@ def test_a_flavour_runs_containers(lab: Lab, each: Machine) -> None:
 def test_a_flavour_runs_the_release(lab: Lab, each: Machine) -> None:
     each.sh(f"curl -sSf -o /root/nodeagent.pyz {lab.serve(cluster.release())}")
     each.run("python3", "/root/nodeagent.pyz", "install", timeout_s=60)
+    assert each.sh("systemctl is-enabled nodeagent") == "enabled"
+    assert each.sh("systemctl is-active nodeagent", check=False) == "inactive", "it has no spec"
     assert each.sh("nodeagent --version").split()[:2] == ["nodeagent", __version__]
     # Modules compiled for this very Python: what makes keys cannot do without one.
     each.run("nodeagent", "secrets", "new", "/root/secrets.json")

@@ -1,6 +1,6 @@
 """The quick start at DigitalOcean typed twice or in the wrong order; Packer and Terraform.
 
-virtual_machines/test_quick_start_at_digitalocean.py follows the whole page.
+virtual_machines/test_quick_start_at_digitalocean.py follows the whole page, with four machines.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ import pytest
 from tests.lab.clusters import cluster
 from tests.lab.rig import conda, images, packer, pages, versions
 from tests.lab.rig.lab import Lab, Machine
-from tests.lab.rig.pages import NAMES
 from tests.lab.standins import repositories
 from tests.lab.standins.account import ANSWERS, Account
 from tests.lab.standins.laptop import Laptop
-from tests.lab.standins.owners_account import new_account
+from tests.lab.standins.owners_account import new_account, without_a_registry
 
 PROVIDER = versions.terraform_provider()
+NAMES = ("server1", "worker1")
 
 
 def typed(words: str) -> str:
@@ -34,7 +34,7 @@ def typed(words: str) -> str:
 
 VARIABLES = typed("cluster=demo")
 FIREWALL = typed("firewall create")
-DROPLETS = typed("droplet create server1")
+DROPLETS = typed("droplet create server1").replace(" ".join(pages.NAMES), " ".join(NAMES))
 NODES = typed("bootstrap $cluster")
 TERRAFORM = pages.printed("providers.md", "tofu init")
 IMAGE = pages.printed("cloud-init.md", "packer build")
@@ -43,7 +43,8 @@ IMAGE = pages.printed("cloud-init.md", "packer build")
 @pytest.fixture
 def account(lab: Lab, tmp_path: Path) -> Iterator[Account]:
     with new_account(lab, tmp_path) as found:
-        hand_over_consul = found.prepare
+        shutil.rmtree(tmp_path / "demo")  # the next line writes it again
+        hand_over_consul = without_a_registry(tmp_path, "server1")
 
         def prepare(machine: Machine) -> None:
             hand_over_consul(machine)
@@ -94,7 +95,7 @@ def test_an_image_by_packer_makes_nodes_that_fetch_nothing(
         "archive": account.lab.serve(archive, "consul.tar"),
         "sha256": cluster.digest(archive),
     }
-    data = {"cluster": "demo", "servers": 3, "address": "metadata:private", "consul": consul}
+    data = {"cluster": "demo", "servers": 1, "address": "metadata:private", "consul": consul}
     (home / "cluster.yaml").write_text(json.dumps(data))
     commands = IMAGE if plugin else IMAGE.partition("\n")[2]  # 1.6 has the plugin in it
     (home / "demo/cluster.yaml").unlink()  # the image says where Consul is from
