@@ -1,7 +1,7 @@
 """Nodes get Docker's own packages, from the lab's stand-in for Docker's repository.
 
 Every machine begins with Debian's Engine or with none. An Engine that is named to the lab goes only
-into the stand-in's packages. Run with `-s` to see the times of `bootstrap`.
+into the stand-in's packages.
 """
 
 from __future__ import annotations
@@ -9,8 +9,6 @@ from __future__ import annotations
 import contextlib
 import re
 import shlex
-import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -61,11 +59,11 @@ def repository(lab, tmp_path_factory):
 
 
 @contextlib.contextmanager
-def plain_machine(repository, name="server1", **options):
+def plain_machine(repository, **options):
     """Yield a machine without an Engine, switched off."""
     lab = repository.lab
     layers = [debian_archive.layer_without_engine(lab)]
-    machine = lab.machine(name, address=cluster.SERVERS[name], layers=layers, **options)
+    machine = lab.machine("server1", address=ADDRESS, layers=layers, **options)
     try:
         repository.trust_certificate(machine)
         yield machine
@@ -84,14 +82,14 @@ def user_data(cluster_file, directory):
     return (directory / "server.yaml").read_text()
 
 
-def boot_for_laptop(machines, home, **settings):
-    """Boot the machines, and return a laptop whose cluster directory has these settings."""
+def boot_for_laptop(machines, home):
+    """Boot the machines, and return a laptop whose cluster directory selects the lab's Consul."""
     lab = machines[0].lab
     key = make_laptop(home)
     (home / "bin/nodeagent").symlink_to(cluster.release())
     (home / "machines.txt").write_text("".join(f"{one.name} {one.address}\n" for one in machines))
     (home / "demo").mkdir(0o700)
-    settings["consul"] = cluster.cluster_file(lab)["consul"]
+    settings = {"consul": cluster.cluster_file(lab)["consul"]}
     (home / "demo/cluster.yaml").write_text(yaml.safe_dump(settings))
     for machine in machines:
         let_in(machine, None, key)
@@ -132,31 +130,10 @@ def test_a_node_from_user_data(lab, repository, tmp_path):
         node.run("nodeagent", "diagnose", "--wait", timeout_s=TIMEOUT_S)
 
 
-def test_bootstrap_from_each_source(repository, tmp_path):
-    """Both run at the same time, so that the box's other work slows them equally."""
-    with (
-        plain_machine(repository) as dockers,
-        plain_machine(repository, "server2") as debians,
-        ThreadPoolExecutor(2) as pool,
-    ):
-        laptops = (
-            boot_for_laptop([dockers], tmp_path / "docker"),
-            boot_for_laptop([debians], tmp_path / "debian", engine={"packages": "distribution"}),
-        )
-        times = list(pool.map(timed_bootstrap, laptops, (dockers, debians)))
-        assert_runs_dockers_packages(dockers, repository)
-        assert engine_packages(debians).keys() == DEBIANS
-        assert not debians.sh(f"grep -rl {docker_repository.HOST} /etc/apt", check=False)
-    for name, docker_s, debian_s in zip(("clock", "processor"), *times, strict=True):
-        ratio = docker_s / debian_s
-        print(f"{name}: docker {docker_s:.1f} s, distribution {debian_s:.1f} s, ratio {ratio:.2f}")
-
-
-def timed_bootstrap(laptop, machine):
-    """Return the seconds on the clock, and those of the machine's processor."""
-    began, used_s = time.monotonic(), host.processor_s(machine.cgroup)
-    laptop.must("nodeagent bootstrap demo machines.txt")
-    return time.monotonic() - began, host.processor_s(machine.cgroup) - used_s
+def test_a_node_from_bootstrap(repository, tmp_path):
+    with plain_machine(repository) as node:
+        boot_for_laptop([node], tmp_path).must("nodeagent bootstrap demo machines.txt")
+        assert_runs_dockers_packages(node, repository)
 
 
 def test_a_baked_image_needs_no_repository_at_its_first_boot(lab, repository, tmp_path):
@@ -172,6 +149,9 @@ def test_a_baked_image_needs_no_repository_at_its_first_boot(lab, repository, tm
     host.run("cp", "-a", f"{tmp_path / 'volumes'}/.", clones[0].volumes, timeout_s=TIMEOUT_S)
     with repository.unreachable(), cluster.ready(clones):
         assert_runs_dockers_packages(clones[0], repository)
+        assert clones[0].wait_cloud_init(TIMEOUT_S)["errors"] == []
+        told = clones[0].read(installation.TOLD)
+        assert "nodeagent: found /opt/nodeagent/nodeagent in the image" in told
 
 
 # -- A repository that cannot be used

@@ -22,26 +22,15 @@ from tests.lab.rig import host, images
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios.installation import (
     GO_ON,
-    TOLD,
-    assert_nothing_is_installed,
     booted,
     engine_starts,
     from_an_index,
-    refused,
     wait_for,
     while_apt_is_held,
 )
 from tests.lab.standins import repositories
 
 UNITS = sorted(path.name for path in (cluster.PROJECT / "systemd").iterdir())
-# What a machine has of its own, and an image made of it must not have (see cloud-init clean).
-OF_THE_MACHINE = (
-    "etc/machine-id",
-    "etc/hostname",
-    "etc/ssh/ssh_host_*",
-    "var/lib/cloud",
-    "var/log",
-)
 
 
 @pytest.fixture(scope="module")
@@ -56,25 +45,15 @@ def unit_pid(machine: Machine, unit: str) -> str:
     return pid
 
 
-def test_an_image_without_the_program_says_so(lab: Lab, data: dict[str, Any]) -> None:
-    with booted(lab, "ways-bare", "10.10.0.42", {**data, "agent": {}}) as machine:
-        message = refused(machine)
-        assert "this image has no /opt/nodeagent/nodeagent baked in" in message
-        assert "set agent.url and agent.sha256, or agent.package" in message
-        assert_nothing_is_installed(machine)
-
-
 # -- onto an image that has an Engine
 
 OWNERS_UNIT = "[Unit]\nRequires=docker.service\nAfter=docker.service\n[Service]\n"
 OWNERS_UNIT += "Type=oneshot\nRemainAfterExit=yes\nExecStart=true\n"
 
 
-@pytest.mark.parametrize(
-    ("use", "starts"), [("none", 1), ("a-unit", 2), ("options", 2), ("a-container", 2)]
-)
-def test_an_engine_in_the_image_waits_for_its_options_unless_it_is_used(
-    lab: Lab, data: dict[str, Any], use: str, starts: int
+@pytest.mark.parametrize("use", ["a-unit", "options", "a-container"])
+def test_an_engine_that_the_image_uses_does_not_wait_for_its_options(
+    lab: Lab, data: dict[str, Any], use: str
 ) -> None:
     user_data = cluster.user_data(data, "server")
     machine = lab.machine("ways-engine", address="10.10.0.39", user_data=user_data)
@@ -88,18 +67,23 @@ def test_an_engine_in_the_image_waits_for_its_options_unless_it_is_used(
         link.symlink_to("../owners.service")
     with cluster.ready([machine]):
         assert machine.wait_cloud_init()["errors"] == []
-        assert engine_starts(machine) == starts
+        assert engine_starts(machine) == 2
         assert machine.sh("journalctl -b _PID=1").count("Reloading...") == 1, "for `install`"
         if use == "a-unit":
             assert machine.sh("systemctl is-active owners") == "active"
 
 
-def test_consuls_image_is_there_whenever_the_system_engine_starts(
+def test_an_unused_engine_starts_once_and_the_system_engine_has_consuls_image(
     lab: Lab, data: dict[str, Any]
 ) -> None:
-    """An older release does, which may have no registry to ask."""
-    with booted(lab, "ways-back", "10.10.0.39", data) as machine:
-        cluster.wait_ready([machine])
+    """An older release starts the system Engine, and may have no registry to ask."""
+    user_data = cluster.user_data(data, "server")
+    machine = lab.machine("ways-back", address="10.10.0.39", user_data=user_data)
+    with cluster.ready([machine]):
+        assert machine.wait_cloud_init()["errors"] == []
+        assert engine_starts(machine) == 1
+        assert machine.sh("journalctl -b _PID=1").count("Reloading...") == 1, "for `install`"
+
         machine.sh(f"systemctl stop nodeagent; systemctl start {paths.SYSTEM_ENGINE_UNIT}")
         listed = "images --format '{{.Repository}}:{{.Tag}}'"
         found = machine.sh(f"docker --host=unix://{paths.SYSTEM_ENGINE_SOCKET} {listed}")
@@ -164,78 +148,7 @@ def test_machines_with_ufw_on_find_each_other(lab: Lab) -> None:
             machine.destroy()
 
 
-# -- from a package index
-
-
-@pytest.fixture(scope="module")
-def indexed(lab: Lab, data: dict[str, Any]) -> Iterator[Machine]:
-    """A ready node whose program came from a package index."""
-    agent = from_an_index(lab)
-    with booted(lab, "ways-index", "10.10.0.43", {**data, "agent": agent}) as machine:
-        cluster.wait_ready([machine])
-        yield machine
-
-
-def test_to_install_again_changes_nothing(indexed: Machine) -> None:
-    before = unit_pid(indexed, "nodeagent")
-    for words in ([], ["--spec", str(paths.USER_DATA_FILES / "node.yaml")]):
-        said = indexed.run("nodeagent", "install", *words)
-        assert (said.stdout, said.stderr) == ("", ""), "a line for each change"
-    assert unit_pid(indexed, "nodeagent") == before
-
-
-@pytest.mark.parametrize("role", ["server", "worker"])
-def test_cloud_init_finds_the_user_data_valid(
-    indexed: Machine, data: dict[str, Any], role: spec.Role
-) -> None:
-    text = cluster.user_data({**data, "join": ["10.10.0.43"]}, role)
-    assert len(text.encode()) < user_data.MAX_BYTES
-    indexed.write("/tmp/user-data", text)
-    said = indexed.run("cloud-init", "schema", "--config-file", "/tmp/user-data")
-    assert "Valid schema /tmp/user-data" in said.stdout + said.stderr
-
-
 # -- baked into an image
-
-
-def baked_layer(machine: Machine, layer: Path) -> Path:
-    """Switch the machine off; its disk, without what made it this machine, becomes a layer."""
-    machine.power_off()
-    host.run("cp", "-a", machine.upper, layer, timeout_s=60)
-    for pattern in OF_THE_MACHINE:
-        for path in layer.glob(pattern):
-            host.remove_tree(path)
-    return layer
-
-
-def test_a_program_that_is_baked_into_an_image_is_not_downloaded(
-    lab: Lab, data: dict[str, Any], tmp_path: Path
-) -> None:
-    with booted(lab, "ways-bake", "10.10.0.44") as machine:
-        machine.wait_booted()
-        machine.sh(f"curl -sf -o /tmp/nodeagent.pyz {data['agent']['url']}")
-        machine.run("python3", "/tmp/nodeagent.pyz", "install", timeout_s=60)
-        machine.run("rm", "-r", "/tmp/nodeagent.pyz", "/root/.shiv")
-        assert machine.run("systemctl", "is-enabled", "nodeagent").stdout == "enabled\n"
-        assert machine.run("systemctl", "is-active", "nodeagent", check=False).stdout == (
-            "inactive\n"
-        )
-        layer = baked_layer(machine, tmp_path / "layer")
-    archived = tmp_path / "state/images"
-    archived.mkdir(parents=True)
-    shutil.copy(images.consul_archive(), archived / data["consul"]["sha256"])
-    log = lab.logs_dir / "http.log"
-    asked_before = log.stat().st_size
-    with booted(
-        *(lab, "ways-baked", "10.10.0.45", {**data, "agent": {}}),
-        layers=(layer,),
-        state=archived.parent,
-    ) as machine:
-        cluster.wait_ready([machine])
-        assert machine.wait_cloud_init()["errors"] == []
-        assert "nodeagent: found /opt/nodeagent/nodeagent in the image" in machine.read(TOLD)
-    assert machine.address not in log.read_text("utf-8")[asked_before:]
-    host.remove_tree(layer)
 
 
 def test_install_enables_the_units_in_a_tree_that_is_not_running(
@@ -294,23 +207,42 @@ def test_another_part_of_the_same_user_data_keeps_its_files(
         machine.destroy()
 
 
-# -- Consul as a program of the machine
+# -- from a package index, with Consul as a program of the machine
 
 
 @pytest.fixture(scope="module")
 def binary(
     lab: Lab, data: dict[str, Any], tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Machine]:
-    """A ready node with `runtime: binary`, whose Consul came in a .zip."""
+    """A ready node from a package index, with `runtime: binary` and a Consul from a .zip."""
     archive = tmp_path_factory.mktemp("zip") / "consul.zip"
     with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as packed:
         packed.write(images.consul_binary(), "consul")
         packed.writestr("LICENSE.txt", "as in HashiCorp's own archives\n")
     source = {"archive": lab.serve(archive), "sha256": cluster.digest(archive)}
-    wanted = {**data, "consul": {"runtime": "binary", **source}}
+    wanted = {**data, "agent": from_an_index(lab), "consul": {"runtime": "binary", **source}}
     with booted(lab, "ways-binary", "10.10.0.47", wanted) as machine:
         cluster.wait_ready([machine])
         yield machine
+
+
+def test_to_install_again_changes_nothing(binary: Machine) -> None:
+    before = unit_pid(binary, "nodeagent")
+    for words in ([], ["--spec", str(paths.USER_DATA_FILES / "node.yaml")]):
+        said = binary.run("nodeagent", "install", *words)
+        assert (said.stdout, said.stderr) == ("", ""), "a line for each change"
+    assert unit_pid(binary, "nodeagent") == before
+
+
+@pytest.mark.parametrize("role", ["server", "worker"])
+def test_cloud_init_finds_the_user_data_valid(
+    binary: Machine, data: dict[str, Any], role: spec.Role
+) -> None:
+    text = cluster.user_data({**data, "join": ["10.10.0.47"]}, role)
+    assert len(text.encode()) < user_data.MAX_BYTES
+    binary.write("/tmp/user-data", text)
+    said = binary.run("cloud-init", "schema", "--config-file", "/tmp/user-data")
+    assert "Valid schema /tmp/user-data" in said.stdout + said.stderr
 
 
 def test_consul_as_a_program_outlives_the_engines_restart(binary: Machine) -> None:

@@ -25,7 +25,7 @@ CONTAINERS = {"plain": "", "always": "--restart always", "stopped": "", "passing
 @pytest.fixture(scope="module")
 def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]:
     with volumes.owner(lab, tmp_path_factory.mktemp("laptop")) as made:
-        made.rent({"server1": 11})
+        made.rent({"server1": 11}, stand_ins=())
         for name, options in CONTAINERS.items():
             run = f"docker run -d --init --name {name} {options}"
             made["server1"].sh(f"{run} {images.BOX_IMAGE} sleep 9999999")

@@ -241,7 +241,8 @@ def test_machines_in_three_routed_subnets_form_a_cluster_that_a_fourth_joins(
 
     worker = provider.rent("worker1", "198.18.0.21")
     said = provider.bootstrap()
-    assert BOOTSTRAP.missing(said) == ["server1: install nodeagent as a server"]
+    assert BOOTSTRAP.missing(said) == []
+    assert "server1: install nodeagent" not in said
     load_image(worker)
     wait_application(provider)
     assert_closed(provider)
