@@ -30,7 +30,7 @@ pty.spawn(sys.argv[1:], read)
 @pytest.fixture(scope="module")
 def owner(lab, tmp_path_factory):
     with volumes.owner(lab, tmp_path_factory.mktemp("laptop")) as made:
-        made.rent({"server1": 11, "worker1": 21})
+        made.rent({"server1": 11, "worker1": 21}, stand_ins=())
         yield made
 
 
