@@ -80,7 +80,7 @@ LONG_COMMAND = "nodeagent exec demo web --new -- sh -c 'echo started; sleep 1d'"
 @pytest.fixture(scope="module")
 def shop(lab, tmp_path_factory):
     with volumes.owner(lab, tmp_path_factory.mktemp("laptop")) as made:
-        made.rent({"server1": 11, "worker1": 21}, flavour=FLAVOUR)
+        made.rent({"server1": 11, "worker1": 21}, flavour=FLAVOUR, stand_ins=())
         cluster.on_all([*made.machines.values()], IMAGES)
         if FLAVOUR != "trixie":  # the lab's restic is built for trixie
             settings = made.laptop.home / "demo/cluster.yaml"

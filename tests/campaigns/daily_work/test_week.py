@@ -1,4 +1,7 @@
-"""A week with one stack: releases, a bad one, a move, a rollback, its removal and its restore."""
+"""A week with one stack: releases, a bad one, a move, a rollback, its removal and its restore.
+
+It leaves the shared cluster without its first server, so this file's name has to sort last.
+"""
 
 from __future__ import annotations
 
