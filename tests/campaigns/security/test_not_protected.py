@@ -21,6 +21,7 @@ from tests.lab.rig import host, images, metadata
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 
+MACHINES = cluster.PAIR
 NETWORK = "plain"
 VALUE = "x" * 512_000  # Consul takes 512 KiB a key
 MANY = 40
@@ -38,9 +39,9 @@ print("seen", flush=True)
 
 
 @pytest.fixture(scope="module")
-def both(lab: Lab, four: list[Machine]) -> Iterator[tuple[Machine, Machine]]:
+def both(lab: Lab, pair: list[Machine]) -> Iterator[tuple[Machine, Machine]]:
     """A server and a worker, each with a container `web` on one overlay network."""
-    server, worker = four[0], four[-1]
+    server, worker = pair
     url = lab.serve(images.box_archive(), "box.tar")
     server.run("docker", "network", "create", "--driver=overlay", "--attachable", NETWORK)
     options = ("--detach", "--name=web", f"--network={NETWORK}")
@@ -138,10 +139,10 @@ def test_what_containers_say_to_each_other_can_be_read_on_the_way(
 
 @pytest.mark.parametrize("kind", ["host", "macvlan"])
 def test_some_networks_lead_to_the_metadata_service(
-    lab: Lab, four: list[Machine], kind: str
+    lab: Lab, pair: list[Machine], kind: str
 ) -> None:
     metadata.serve(lab)
-    worker = four[-1]
+    _, worker = pair
     worker.sh(f"curl -sf {lab.serve(images.box_archive(), 'box.tar')} | docker load")
     name = kind
     if kind == "macvlan":
@@ -161,9 +162,9 @@ def test_some_networks_lead_to_the_metadata_service(
 
 
 def test_root_on_a_worker_takes_out_services_of_others_and_they_come_back(
-    four: list[Machine],
+    pair: list[Machine],
 ) -> None:
-    server, worker = four[0], four[-1]
+    server, worker = pair
 
     def instances() -> set[str]:
         return {each["Node"] for each in as_server(server, "catalog/service/docker-engine")}
@@ -179,9 +180,9 @@ def test_root_on_a_worker_takes_out_services_of_others_and_they_come_back(
     wait_until(lambda: server.name in instances() or Waiting("gone"), 130, "it to be back")
 
 
-def test_root_on_a_worker_can_fill_the_servers_disks(four: list[Machine]) -> None:
+def test_root_on_a_worker_can_fill_the_servers_disks(pair: list[Machine]) -> None:
     """A little of it: nothing stops him after so many keys."""
-    worker = four[-1]
+    _, worker = pair
     token = own_token(worker)
     below = f"kv/{PREFIX}nodes/{worker.name}/filled/"
     try:
@@ -192,8 +193,8 @@ def test_root_on_a_worker_can_fill_the_servers_disks(four: list[Machine]) -> Non
             ask(worker, "DELETE", f"{below}?recurse", token=token)
 
 
-def test_only_root_reads_user_data_on_the_disk(four: list[Machine]) -> None:
-    for machine in (four[0], four[-1]):
+def test_only_root_reads_user_data_on_the_disk(pair: list[Machine]) -> None:
+    for machine in pair:
         look = "cat /var/lib/cloud/instance/user-data.txt"
         assert "nodeagent" in machine.sh(look)
         assert machine.sh(f"setpriv --reuid=65534 --clear-groups {look}", check=False) == ""
