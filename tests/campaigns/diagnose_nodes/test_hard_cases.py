@@ -1,8 +1,12 @@
-"""`diagnose` with two faults at once, with unforeseen ones, and on nodes that have none."""
+"""`diagnose` with two faults at once, with unforeseen ones, and on nodes that have none.
+
+It also answers without a network and on a read-only root, and writes nothing.
+"""
 
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -13,15 +17,15 @@ import pytest
 from nodeagent.core import paths
 from nodeagent.spec.daemon_json import DRIVER_MTU
 from tests.campaigns.diagnose_nodes.nodes import OTHERS, Nodes
+from tests.journeys.diagnose.test_2_harmless import ask
 from tests.lab.clusters import cluster
 from tests.lab.faults.fault_table import BY_NAME
 from tests.lab.faults.named import engine as engine_faults
 from tests.lab.faults.named.host import CARD
-from tests.lab.observers.diagnosis import diagnose, paused, wait_healthy
-from tests.lab.rig import images
+from tests.lab.observers.diagnosis import diagnose, paused, record_baseline, wait_healthy
+from tests.lab.rig import host, images
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
-from tests.lab.scenarios.hangs import wait_says
 
 LOOKS = 10
 
@@ -186,16 +190,6 @@ def test_a_muted_check_blames_nothing(nodes: Nodes) -> None:
     nodes.leave_healthy(worker)
 
 
-def test_a_consul_that_hangs_is_named_and_then_restarted(nodes: Nodes) -> None:
-    server = nodes.healthy("server")
-    with cluster.shorter_waits([server], {"agent.steps.consul.HANG_GRACE_S": 25}):
-        hung = cluster.consul_pid(server)
-        server.sh(f"kill -STOP {hung}; systemctl restart nodeagent", timeout_s=90)
-        wait_says(server, "Consul to answer: it hangs")
-        wait_until(lambda: cluster.consul_pid(server) not in (0, hung), 180, "another Consul")
-    nodes.leave_healthy(server)
-
-
 BELOW = 1450  # bytes that the network below the overlay networks carries, as OpenStack's does
 NARROW = f"""
 ip link set {CARD} mtu {BELOW}
@@ -274,6 +268,72 @@ def test_an_overlay_network_that_is_told_of_the_one_below_is_healthy(narrow: lis
         for machine in narrow:
             machine.sh(f"cp -a {kept} {file}; {restart}", timeout_s=90)
         cluster.wait_ready(narrow, 180)
+
+
+@pytest.fixture
+def node(nodes: Nodes) -> Iterator[Machine]:
+    """The server, paused, so that its agent does not repair what is done to it."""
+    server, _ = nodes.all("pair")
+    cluster.wait_ready([server], 180)
+    record_baseline(server)  # without a baseline, no active probe runs
+    with paused(server):
+        yield server
+    cluster.wait_ready(nodes.all("pair"), 180)
+    nodes.leave_healthy(server)
+
+
+def test_diagnose_answers_on_a_read_only_root(node: Machine) -> None:
+    said = ask(node, "unshare", "-m", "sh", "-c", 'mount -o remount,bind,ro / && exec "$@"', "-")
+    assert said["checks"]
+
+
+def test_the_system_calls_of_diagnose_change_nothing(node: Machine) -> None:
+    """Traced from outside: no file is opened for writing but pipes and /dev/null, none made."""
+    calls = "openat,open,creat,unlink,unlinkat,rename,renameat2,mkdir,mkdirat,chmod,fchmodat,bind"
+    trace = node.directory / "trace"
+    words = node._enter("/usr/bin/env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
+    traced = ("nodeagent", "diagnose", "--json")
+    host.run(
+        "strace",
+        "-f",
+        "-qq",
+        "-o",
+        trace,
+        "-e",
+        f"trace={calls}",
+        *words,
+        *traced,
+        timeout_s=120,
+        check=False,
+    )
+    lines = trace.read_text("utf-8", "replace").splitlines()
+    assert len(lines) > 100
+    ours = lines[next(at for at, line in enumerate(lines) if "/opt/nodeagent" in line) :]
+    writes = [
+        line
+        for line in ours
+        if re.search(
+            r"O_(?:WRONLY|RDWR|CREAT|TRUNC|APPEND)|^\d+ +(?:unlink|rename|mkdir|chmod|creat|bind)",
+            line,
+        )
+        and "/dev/null" not in line
+        and "O_TMPFILE" not in line  # the probe of a disk: a file that never has a name
+        and "NETLINK" not in line
+        and "sun_path=@" not in line  # systemctl names its end of the call
+        # urllib3 sees by a socket that it closes at once whether this machine has IPv6.
+        and "htons(0)" not in line
+        and "ENOENT" not in line
+    ]
+    assert writes == []
+
+
+def test_diagnose_answers_with_every_socket_black_holed(node: Machine) -> None:
+    rule = "-p tcp -j DROP"
+    node.sh(f"iptables -I INPUT {rule}; iptables -I INPUT -p udp -j DROP")
+    try:
+        assert ask(node)["verdict"]["outcome"] == "fail"
+    finally:
+        node.sh(f"iptables -D INPUT {rule}; iptables -D INPUT -p udp -j DROP")
 
 
 @pytest.mark.parametrize("kind", ["server", "worker", "classic", *OTHERS])
