@@ -64,6 +64,12 @@ ACCEPTED = (
         ),
         "The authors count on shared storage or a volume plugin, which these machines lack.",
     ),
+    Accepted(
+        "use.exposed",
+        "",
+        ("elk_elasticsearch",),
+        "The file publishes Elasticsearch's port, and this cluster has no `ports.public`.",
+    ),
 )
 
 
