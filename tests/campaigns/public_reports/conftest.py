@@ -1,4 +1,4 @@
-"""Each file has a server and a worker of its own, as in the campaign `diagnose_services`."""
+"""The reports use a server and a worker like those of the campaign `diagnose_services`."""
 
 from tests.campaigns.diagnose_services.conftest import pair
 

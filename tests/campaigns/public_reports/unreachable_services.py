@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
-from tests.campaigns.public_reports.answers import assert_cause_named, cases
 from tests.campaigns.public_reports.scripts import (
     CREATE,
     DESTRUCTIVE,
@@ -35,8 +32,8 @@ from tests.campaigns.public_reports.scripts import (
     until,
     worker_is,
 )
-from tests.lab.faults.trials import Pair, Trial, server, worker
-from tests.lab.rig.lab import GATEWAY, Lab
+from tests.lab.faults.trials import Trial, server, worker
+from tests.lab.rig.lab import GATEWAY
 
 WORKERS_LINK = "$(ip -o address show to $WORKER_ADDRESS | awk '{print $2}')"
 OUTSIDE_NAME = "rates.example.org"  # the lab's DNS server has to know it
@@ -478,9 +475,3 @@ REPORTS = (
         undo=removed("graphs"),
     ),
 )
-
-
-@pytest.mark.parametrize("report", cases(REPORTS))
-def test_diagnose_names_the_cause(lab: Lab, pair: Pair, report: Trial) -> None:
-    lab.dns(a={OUTSIDE_NAME: [GATEWAY]})
-    assert_cause_named(pair, report)

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
-from tests.campaigns.public_reports.answers import assert_cause_named, cases
 from tests.campaigns.public_reports.scripts import (
     CREATE,
     DESTRUCTIVE,
@@ -24,7 +21,7 @@ from tests.campaigns.public_reports.scripts import (
     until,
     worker_is,
 )
-from tests.lab.faults.trials import Pair, Trial, server, worker
+from tests.lab.faults.trials import Trial, server, worker
 
 #: After the last record of a Raft log, write the length of a record that is not there.
 TEAR_LOG = """python3 - "$(ls /var/lib/docker/swarm/raft/wal*/*.wal | tail -n 1)" <<'END'
@@ -299,8 +296,3 @@ REPORTS = (
         ),
     ),
 )
-
-
-@pytest.mark.parametrize("report", cases(REPORTS))
-def test_diagnose_names_the_cause(pair: Pair, report: Trial) -> None:
-    assert_cause_named(pair, report)

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
-from tests.campaigns.public_reports.answers import assert_cause_named, cases
 from tests.campaigns.public_reports.scripts import (
     ABSENT,
     CREATE,
@@ -27,7 +24,7 @@ from tests.campaigns.public_reports.scripts import (
     until,
     update_is,
 )
-from tests.lab.faults.trials import Pair, Script, Trial, server, worker
+from tests.lab.faults.trials import Script, Trial, server, worker
 
 
 def _reserving(memory: str) -> Script:
@@ -391,8 +388,3 @@ REPORTS = (
         undo=remove("turn"),
     ),
 )
-
-
-@pytest.mark.parametrize("report", cases(REPORTS))
-def test_diagnose_names_the_cause(pair: Pair, report: Trial) -> None:
-    assert_cause_named(pair, report)

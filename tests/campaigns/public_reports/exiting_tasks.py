@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
-from tests.campaigns.public_reports.answers import assert_cause_named, cases
 from tests.campaigns.public_reports.scripts import (
     ABSENT,
     CREATE,
@@ -28,7 +25,7 @@ from tests.campaigns.public_reports.scripts import (
     tasks,
     until,
 )
-from tests.lab.faults.trials import Pair, Script, Trial, server
+from tests.lab.faults.trials import Script, Trial, server
 
 ASK_ITSELF = "wget -q -O /dev/null http://127.0.0.1:8080/"
 
@@ -399,8 +396,3 @@ REPORTS = (
         undo=(*removed("audit"), server("docker rmi img-audit:1")),
     ),
 )
-
-
-@pytest.mark.parametrize("report", cases(REPORTS))
-def test_diagnose_names_the_cause(pair: Pair, report: Trial) -> None:
-    assert_cause_named(pair, report)

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
-from tests.campaigns.public_reports.answers import assert_cause_named, cases
 from tests.campaigns.public_reports.scripts import (
     CREATE,
     DESTRUCTIVE,
@@ -32,7 +29,7 @@ from tests.campaigns.public_reports.scripts import (
     tasks,
     until,
 )
-from tests.lab.faults.trials import Pair, Script, Trial, server, worker
+from tests.lab.faults.trials import Script, Trial, server, worker
 
 
 def project(password: str) -> Script:
@@ -349,8 +346,3 @@ REPORTS = (
         undo=removed("project"),
     ),
 )
-
-
-@pytest.mark.parametrize("report", cases(REPORTS))
-def test_diagnose_names_the_cause(pair: Pair, report: Trial) -> None:
-    assert_cause_named(pair, report)
