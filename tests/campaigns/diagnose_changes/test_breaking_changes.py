@@ -2,8 +2,8 @@
 
 The faults are reproduced from public reports. The owner undoes the change, and then follows the
 fix, if there is one, to the letter and twice.
-A disk that is away at a boot is in test_data_disk.py, damages by a generator in
-test_owners_damages.py.
+A disk that is away at a boot is in crashes/test_data_disk.py, damages by a generator in
+test_random_changes.py.
 """
 
 from __future__ import annotations

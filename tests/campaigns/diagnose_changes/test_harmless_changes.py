@@ -3,7 +3,7 @@
 A week of such changes is made on the furnished pair (owners_pair.py). After each, when all works
 again by the proofs, `diagnose` has to say OK on both nodes. Only after some is a baseline recorded,
 so most are judged against an older one. Stopping or draining by hand is no ordinary change: that
-is reported as a warning (test_owners_damages.py).
+is reported as a warning (test_random_changes.py).
 """
 
 from __future__ import annotations
