@@ -205,7 +205,9 @@ def test_bootstrap_closes_the_ports_and_the_fix_of_diagnose_closes_them_again(
         assert exposure(server)["status"] == "info"
 
         # As in a cluster that an earlier release has created on a private network.
-        file.write_text(file.read_text().replace("ports:\n  cluster: open\n", ""))
+        settings = yaml.safe_load(file.read_text())
+        del settings["ports"]
+        file.write_text(yaml.safe_dump(settings))
         laptop.must("nodeagent push demo")
         assert "ports" not in yaml.safe_load(server.read(str(paths.SPEC)))
         rule = f"INPUT -d {public_address(server)} ! -s {STRANGER} -j DROP"
