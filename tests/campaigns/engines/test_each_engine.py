@@ -31,6 +31,12 @@ def machine(lab: Lab, request: pytest.FixtureRequest) -> Iterator[Machine]:
         yield server
 
 
+def test_it_is_a_native_swarm(machine: Machine) -> None:
+    """Also Debian 12's Engine, whose version 20.10 suggests that it could be classic."""
+    assert machine.read(str(paths.SWARM_MODE)) == "native\n"
+    assert machine.sh("docker info -f '{{.Swarm.LocalNodeState}}'") == "active"
+
+
 def test_the_system_engine_leaves_the_network_alone(machine: Machine) -> None:
     """As it starts with nothing in it, as with a classic Swarm, and when it is stopped."""
     docker0, engine = "cat /sys/class/net/docker0/ifindex", paths.SYSTEM_ENGINE_UNIT
