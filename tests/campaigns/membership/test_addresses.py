@@ -1,4 +1,4 @@
-"""Machines return at another address, a worker is rebuilt, and a server is replaced."""
+"""Machines return at another address, a worker is rebuilt, and servers leave or are demoted."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ from typing import Any
 
 import pytest
 
+from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from tests.journeys.loss.test_3_servers import wait_servers
+from tests.journeys.loss.test_3_servers import follower, wait_servers
 from tests.lab.clusters import cluster, servers_name
 from tests.lab.clusters.owners_machines import Site
+from tests.lab.observers.diagnosis import wait_healthy
 from tests.lab.observers.membership import (
     alone_in_the_swarm,
     assert_has_left,
@@ -24,10 +26,21 @@ from tests.lab.observers.membership import (
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios import backups
+from tests.shared_cluster import HEALTHY_S
 
 pytestmark = pytest.mark.usefixtures("whole_afterwards")
 
 NETWORK = "/etc/systemd/network/10-host0.network"
+
+# A manager does not stop while a connection has not finished its handshake. This one ends 18 s
+# after the manager has closed its local socket: longer than the leader waits for a heartbeat.
+DELAY_THE_MANAGER = f"""
+import os, socket, sys, time
+connection = socket.create_connection((sys.argv[1], 2377))
+while os.path.exists("{paths.SWARM_CONTROL_SOCKET}"):
+    time.sleep(0.1)
+time.sleep(18)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -145,3 +158,31 @@ def test_a_server_leaves_and_a_new_one_joins(site: Site) -> None:
     servers_name.publish(site)
     wait_servers(first, 3)
     assert_one_swarm(site.all)
+    cluster.wait_ready(site.all)
+    wait_healthy(first, HEALTHY_S)  # the last step ends the cluster, and so does not check this
+
+
+@pytest.mark.ends_cluster
+def test_a_demoted_manager_that_is_slow_to_stop_keeps_its_tasks(site: Site) -> None:
+    first, turned = site.servers[0], follower(site)
+    turned.sh("systemctl restart docker", timeout_s=120)  # its session is then with itself
+    cluster.wait_ready(site.all)
+    backups.wait_stack(site.all, "worker1")
+    before = backups.container(turned, "web")
+    settings = cluster.swarm(first)["Cluster"]["Spec"]
+
+    turned.run("systemd-run", "--unit=delay", "python3", "-c", DELAY_THE_MANAGER, turned.address)
+    cluster.edit_spec(turned, role="worker")
+    wait_until(lambda: "Manager shut down" in turned.journal("docker"), 120, "the demotion")
+    node_id = cluster.swarm(turned)["NodeID"]
+    registered = f"worker {node_id} was successfully registered"
+    began = turned.sh("journalctl -u docker -g 'Manager shut down' -o short-unix").split()[0]
+
+    def has_registered() -> bool:
+        command = f"journalctl -u docker --since @{began.partition('.')[0]}"
+        return any(registered in server.sh(command) for server in site.servers)
+
+    wait_until(has_registered, 60, "the node's new session")
+    cluster.wait_ready(site.all)
+    assert backups.container(turned, "web") == before
+    assert cluster.swarm(first)["Cluster"]["Spec"] == settings

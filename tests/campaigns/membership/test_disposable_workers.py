@@ -26,7 +26,8 @@ pytestmark = pytest.mark.in_order
 FIRST = {"server-g1": "10.10.8.11", "worker-g1": "10.10.8.21"}
 SECOND = {"worker-g2": "10.10.8.22"}
 MOST = 20
-ROUNDS = int(os.environ.get("NODEAGENT_LAB_ROUNDS", "2"))
+#: How many workers come and go in each round. The last two get addresses that others have had.
+GROUPS = [MOST - 2] * int(os.environ.get("NODEAGENT_LAB_ROUNDS", "1")) + [2]
 
 
 @pytest.fixture(scope="module")
@@ -113,14 +114,18 @@ def test_a_group_grows_to_twenty_and_shrinks_to_two_and_leaves_nothing_behind(
         site.boot(site.make(SECOND))
     staying = list(site.machines)
     wait_listed_ready(server, staying)
-    for round_ in range(ROUNDS):
+    for round_, size in enumerate(GROUPS):
         began = time.monotonic()
-        addresses = {f"worker-{round_}x{n}": f"10.10.8.{30 + n}" for n in range(MOST - 2)}
+        addresses = {f"worker-{round_}x{n}": f"10.10.8.{30 + n}" for n in range(size)}
         group = site.make(addresses)
         for machine in group:
             machine.boot()
         cluster.wait_ready(group, 600)
-        wait_until(lambda: len(backups.labels(server)) == MOST + 1, 120, "all to have their labels")
+        wait_until(
+            lambda: backups.labels(server).keys() == site.machines.keys(),
+            120,
+            "all to have their labels",
+        )
         server.sh("nodeagent backup --now", timeout_s=200)  # which names the workers with copies
         grown = time.monotonic()
         with ThreadPoolExecutor(len(group)) as pool:
@@ -140,4 +145,4 @@ def test_a_group_grows_to_twenty_and_shrinks_to_two_and_leaves_nothing_behind(
         if key.endswith("/changes"):
             continue  # the last dozen that a node has seen, among them who came and went
         value = cluster.ask_consul(server, f"kv/{key}?raw")
-        assert not [round_ for round_ in range(ROUNDS) if f"worker-{round_}x" in value], key
+        assert not re.search(r"worker-\d+x", value), key

@@ -1,4 +1,4 @@
-"""A worker takes the place of a server that has left, and a server becomes a worker."""
+"""A worker takes the place of a server that has left."""
 
 from __future__ import annotations
 
@@ -10,17 +10,6 @@ from nodeagent.spec import cluster_secrets
 from tests.lab.clusters import cluster, owners_machines
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab
-from tests.lab.scenarios import backups
-
-# A manager does not stop while a connection has not finished its handshake. This one ends 18 s
-# after the manager has closed its local socket: longer than the leader waits for a heartbeat.
-DELAY_THE_MANAGER = f"""
-import os, socket, sys, time
-connection = socket.create_connection((sys.argv[1], 2377))
-while os.path.exists("{paths.SWARM_CONTROL_SOCKET}"):
-    time.sleep(0.1)
-time.sleep(18)
-"""
 
 
 def test_a_worker_replaces_the_manager_through_which_it_joined(lab: Lab, tmp_path: Path) -> None:
@@ -51,35 +40,3 @@ def test_a_worker_replaces_the_manager_through_which_it_joined(lab: Lab, tmp_pat
         wait_until(is_active_manager, 180, "the worker to be a manager")
         cluster.wait_ready(site.all)
         assert worker.journal("nodeagent").count("docker.service: its Swarm state stays error") == 1
-
-
-def test_a_demoted_manager_that_is_slow_to_stop_keeps_its_tasks(lab: Lab, tmp_path: Path) -> None:
-    with owners_machines.site(lab, tmp_path) as site:
-        site.begin(cluster.SERVERS)
-        first = site.servers[0]
-        listed = cluster.swarm_nodes(first)
-        turned = next(s for s in site.servers[1:] if listed[s.name]["ManagerStatus"] != "Leader")
-        turned.sh("systemctl restart docker", timeout_s=120)  # its session is then with itself
-        cluster.wait_ready(site.all)
-        backups.deploy(first, first.name)
-        backups.wait_stack(site.all, first.name)
-        before = backups.container(turned, "web")
-        settings = cluster.swarm(first)["Cluster"]["Spec"]
-
-        turned.run(
-            "systemd-run", "--unit=delay", "python3", "-c", DELAY_THE_MANAGER, turned.address
-        )
-        cluster.edit_spec(turned, role="worker")
-        wait_until(lambda: "Manager shut down" in turned.journal("docker"), 120, "the demotion")
-        node_id = cluster.swarm(turned)["NodeID"]
-        registered = f"worker {node_id} was successfully registered"
-        began = turned.sh("journalctl -u docker -g 'Manager shut down' -o short-unix").split()[0]
-
-        def has_registered() -> bool:
-            command = f"journalctl -u docker --since @{began.partition('.')[0]}"
-            return any(registered in server.sh(command) for server in site.servers)
-
-        wait_until(has_registered, 60, "the node's new session")
-        cluster.wait_ready(site.all)
-        assert backups.container(turned, "web") == before
-        assert cluster.swarm(first)["Cluster"]["Spec"] == settings
