@@ -1,4 +1,7 @@
-"""An option changed in every node's spec at once: one Engine at a time, and the cluster serves."""
+"""An option changed in every node's spec at once: one Engine at a time, and the cluster serves.
+
+At the end, the same cluster loses Consul's data.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.campaigns.updates.snapshots import assert_comes_back_from_a_snapshot
 from tests.lab.clusters import cluster
 from tests.lab.observers.elections import undisturbed
 from tests.lab.observers.membership import wait_listed_ready
@@ -92,3 +96,8 @@ def test_the_others_go_on_when_the_locks_holder_dies(five: list[Machine]) -> Non
     victim.boot()
     wait_applied(five, "10m")
     print(f"{victim.name} lost power while it held the lock; the others went on")
+
+
+def test_a_snapshot_restores_what_all_servers_have_lost(five: list[Machine]) -> None:
+    """The workers' tokens, too: nobody has to touch a worker."""
+    assert_comes_back_from_a_snapshot(five)

@@ -14,10 +14,10 @@ import pytest
 import yaml
 
 from nodeagent.core import paths
+from tests.campaigns.updates.snapshots import assert_comes_back_from_a_snapshot
 from tests.lab.clusters import cluster
 from tests.lab.observers.membership import assert_one_swarm, wait_listed_ready
 from tests.lab.rig import images, versions
-from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios.soak import Client, serve, wait_serving
 
@@ -31,7 +31,6 @@ ENGINES = {
     **{f"server-w{number}": f"10.10.11.{10 + number}" for number in (1, 2, 3)},
     "worker-w1": "10.10.11.21",
 }
-SNAPSHOT = "/root/consul.snap"
 
 # When this node's Consul knew of a leader.
 WATCH_LEADER = """
@@ -79,67 +78,38 @@ def consul_of(machine: Machine) -> str:
     return str(json.loads(cluster.ask_consul(machine, "agent/self"))["Config"]["Version"])
 
 
-@pytest.fixture(scope="module")
-def four_old(lab: Lab) -> Iterator[list[Machine]]:
-    """Three servers and a worker with Debian's Consul, whichever is named to the lab."""
+def debians_consul(lab: Lab) -> dict[str, str]:
+    """The section `consul` for Debian's Consul, whichever is named to the lab."""
     archive = images.consul_archive(images.debians_consul())
-    consul = {
+    return {
         "image": images.consul_image(images.debians_consul()),
         "archive": lab.serve(archive),
         "sha256": cluster.digest(archive),
     }
-    data = cluster.cluster_file(lab, join=cluster.servers_of(ADDRESSES), consul=consul)
+
+
+@pytest.fixture(scope="module")
+def old_server(lab: Lab) -> Iterator[Machine]:
+    data = cluster.cluster_file(lab, servers=1, join=[], consul=debians_consul(lab))
+    with cluster.ready(cluster.make(lab, data, {"server-old": "10.10.10.31"})) as [server]:
+        yield server
+
+
+@pytest.fixture
+def four_old(lab: Lab) -> Iterator[list[Machine]]:
+    """Three servers and a worker with Debian's Consul."""
+    data = cluster.cluster_file(lab, join=cluster.servers_of(ADDRESSES), consul=debians_consul(lab))
     with cluster.ready(cluster.make(lab, data, ADDRESSES)) as machines:
         wait_listed_ready(machines[0], ADDRESSES)
         serve(lab, machines)
         yield machines
 
 
-def test_a_snapshot_restores_what_all_servers_have_lost(four_old: list[Machine]) -> None:
-    """The workers' tokens, too: nobody has to touch a worker."""
-    assert_comes_back_from_a_snapshot(four_old)
-
-
-def leader(servers: Sequence[Machine]) -> Machine:
-    """Who leads Consul: 1.8 can lose the answer to another server that passes a snapshot on."""
-    address = json.loads(cluster.ask_consul(servers[0], "status/leader")).partition(":")[0]
-    (found,) = (machine for machine in servers if machine.address == address)
-    return found
-
-
-def assert_comes_back_from_a_snapshot(machines: Sequence[Machine]) -> None:
-    servers = machines[:3]
-    first = leader(servers)
-    first.run("nodeagent", "consul", "kv", "put", "shop/prices", "kept")
-    first.run("nodeagent", "consul", "snapshot", "save", SNAPSHOT)
-    snapshot = cluster.inside(first, SNAPSHOT).read_bytes()
-    swarm_id = assert_one_swarm(machines)
-    for machine in servers:
-        machine.sh(f"systemctl stop nodeagent {paths.CONSUL_UNIT}", timeout_s=60)
-    for machine in servers:
-        machine.sh("rm -r /var/lib/nodeagent/consul/data/*")
-    for machine in servers:
-        machine.run("systemctl", "start", "nodeagent")
-    cluster.wait_ready(servers)
-    first = leader(servers)
-    cluster.inside(first, SNAPSHOT).write_bytes(snapshot)
-    first.run("nodeagent", "consul", "snapshot", "restore", SNAPSHOT)
-
-    def are_back() -> bool | Waiting:
-        said = {machine.name: cluster.status(machine).get("sentence") for machine in machines}
-        kept = first.run("nodeagent", "consul", "kv", "get", "shop/prices", check=False).stdout
-        return kept == "kept\n" or Waiting(said)
-
-    wait_until(are_back, 60, "the owner's key")
-    cluster.wait_ready(machines)
-    assert assert_one_swarm(machines) == swarm_id
-
-
 @pytest.mark.parametrize(("version", "first"), [("1.20.0", "1.10.12"), ("1.11.0", "1.10 first")])
 def test_a_step_that_the_old_servers_would_not_survive_is_refused(
-    four_old: list[Machine], version: str, first: str
+    old_server: Machine, version: str, first: str
 ) -> None:
-    server = four_old[0]
+    server = old_server
     spec, pid = server.read(str(paths.SPEC)), cluster.consul_pid(server)
     server.write(str(paths.SPEC), spec.replace("/consul:1.8.7", f"/consul:{version}"), 0o600)
     said = server.run("nodeagent", "apply", check=False, timeout_s=60)
@@ -148,15 +118,18 @@ def test_a_step_that_the_old_servers_would_not_survive_is_refused(
     assert first in said.stdout
     assert cluster.consul_pid(server) == pid
     server.write(str(paths.SPEC), spec, 0o600)
-    cluster.wait_ready(four_old)
+    cluster.wait_ready([server])
 
 
+@pytest.mark.skipif(
+    not versions.between() or versions.consul() is None,
+    reason="needs NODEAGENT_LAB_CONSUL (1.14 or newer) and NODEAGENT_LAB_CONSUL_BETWEEN",
+)
 def test_consul_is_upgraded_by_the_steps_that_the_docs_name(
     lab: Lab, four_old: list[Machine], tmp_path: Path
 ) -> None:
     between, newest = versions.between(), versions.consul()
-    if not between or newest is None:
-        pytest.skip("needs NODEAGENT_LAB_CONSUL (1.14 or newer) and NODEAGENT_LAB_CONSUL_BETWEEN")
+    assert newest is not None
     began = time.monotonic()
     with leaders(four_old) as longest, Client(lab, four_old, tmp_path / "end", 900) as client:
         for consul in (*between, newest):
