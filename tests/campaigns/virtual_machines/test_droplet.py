@@ -34,20 +34,25 @@ def kernel_message(status: dict[str, Any]) -> str:
 
 
 @pytest.fixture
-def stock(region: Region, data: dict[str, Any]) -> Iterator[Droplet]:
-    """A droplet made of a stock image with user-data, ready."""
-    text = cluster.user_data(data, "server")
-    droplet = region.droplet("stock", address=ADDRESS, user_data=text)
+def stock(lab: Lab, region: Region) -> Iterator[Droplet]:
+    """A worker of 512 MB, made of a stock image with user-data, ready."""
+    server_address = "10.10.0.63"
+    file = cluster.cluster_file(lab, cluster="small", servers=1, join=[server_address])
+    droplet = region.droplet(
+        "small", address=ADDRESS, user_data=cluster.user_data(file, "worker"), memory_mib=512
+    )
     try:
-        droplet.boot()
-        wait_ready(droplet)
-        yield droplet
+        with cluster.ready(cluster.make(lab, file, {"server-small": server_address})):
+            droplet.boot()
+            wait_ready(droplet)
+            yield droplet
     finally:
         droplet.destroy()
 
 
-def test_a_stock_droplet_becomes_a_cluster_of_one(stock: Droplet) -> None:
+def test_a_stock_droplet_of_512_mb_becomes_a_worker_with_memory_to_spare(stock: Droplet) -> None:
     result = stock.wait_cloud_init()
+    assert_a_third_of_the_memory_is_left(stock)
     assert (result["datasource"], result["errors"]) == ("DataSourceDigitalOcean", [])
     asked = stock.sh(
         "curl -sS http://169.254.169.254/metadata/v1/interfaces/private/0/ipv4/address"
@@ -57,10 +62,23 @@ def test_a_stock_droplet_becomes_a_cluster_of_one(stock: Droplet) -> None:
     assert kernel_message(status) == ON
     info = json.loads(stock.run("docker", "info", "--format", "{{json .}}").stdout)
     assert (info["CgroupVersion"], info["MemoryLimit"], info["SwapLimit"]) == ("2", True, True)
-    assert (info["Swarm"]["NodeAddr"], info["Swarm"]["ControlAvailable"]) == (ADDRESS, True)
+    assert (info["Swarm"]["NodeAddr"], info["Swarm"]["ControlAvailable"]) == (ADDRESS, False)
     assert stock.boots == 1
     assert stock.run("test", "-e", str(paths.GRUB_DROP_IN), check=False).returncode == 1
     assert_a_check_does_not_reach_the_metadata_service(stock)
+
+
+def assert_a_third_of_the_memory_is_left(droplet: Droplet) -> None:
+    """It is left for containers, and nothing was killed for want of memory."""
+    total, available = (
+        int(line.split()[1]) // 1024
+        for line in droplet.read("/proc/meminfo").splitlines()
+        if line.startswith(("MemTotal:", "MemAvailable:"))
+    )
+    print(f"\n{available} of {total} MiB are left")
+    print(droplet.sh("ps -eo rss,comm --sort=-rss | head -12"))
+    assert "Out of memory" not in droplet.sh("journalctl -k --no-pager")
+    assert available > total / 3
 
 
 #: The web server of a container whose health page is the user-data of the machine below it.
@@ -99,31 +117,6 @@ def assert_a_check_does_not_reach_the_metadata_service(droplet: Droplet) -> None
 
     droplet.wait(is_refused, "a check that was redirected in vain")
     droplet.run("docker", "rm", "--force", "away")
-
-
-def test_a_worker_of_512_mb_is_ready_with_memory_to_spare(lab: Lab, region: Region) -> None:
-    """It is ready, nothing was killed for want of memory, and a third is left for containers."""
-    server_address = "10.10.0.63"
-    file = cluster.cluster_file(lab, cluster="small", servers=1, join=[server_address])
-    droplet = region.droplet(
-        "small", address=ADDRESS, user_data=cluster.user_data(file, "worker"), memory_mib=512
-    )
-    try:
-        with cluster.ready(cluster.make(lab, file, {"server-small": server_address})):
-            droplet.boot()
-            status = wait_ready(droplet)
-            droplet.wait_cloud_init()
-            total, available = (
-                int(line.split()[1]) // 1024
-                for line in droplet.read("/proc/meminfo").splitlines()
-                if line.startswith(("MemTotal:", "MemAvailable:"))
-            )
-            print(f"\n{status['sentence']}; {available} of {total} MiB are left")
-            print(droplet.sh("ps -eo rss,comm --sort=-rss | head -12"))
-            assert "Out of memory" not in droplet.sh("journalctl -k --no-pager")
-            assert available > total / 3
-    finally:
-        droplet.destroy()
 
 
 def image_with(name: str, kernel_words: str) -> Path:
@@ -180,5 +173,7 @@ def test_a_kernel_that_cannot_account_is_told_and_not_rebooted(
             f"kernel {droplet.sh('uname -r')} supports it only with cgroup v2"
         )
         assert droplet.boots == 1
+        swarm = json.loads(droplet.run("docker", "info", "--format", "{{json .Swarm}}").stdout)
+        assert (swarm["NodeAddr"], swarm["ControlAvailable"]) == (ADDRESS, True)
     finally:
         droplet.destroy()

@@ -8,6 +8,7 @@ and Consul's image, and the laptop a base image.
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
@@ -19,7 +20,7 @@ from tests.lab.clusters import cluster
 from tests.lab.rig import pages
 from tests.lab.rig.droplet import TIMEOUT_S, Droplet, Region
 from tests.lab.rig.lab import Lab, Machine
-from tests.lab.standins import laptop_docker, owners_account
+from tests.lab.standins import laptop_docker, owners_account, repositories
 from tests.lab.standins.laptop import Laptop
 from tests.lab.standins.reader import Reader, asking
 
@@ -40,6 +41,16 @@ def steps() -> list[pages.Command | pages.File]:
 
 def position(steps: list[pages.Command | pages.File], words: str) -> int:
     return next(index for index, step in enumerate(steps) if words in step.text)
+
+
+def install_nftables(server: Droplet) -> None:
+    """`bootstrap` needs it to close the cluster's ports, and no mirror is in reach."""
+    source = shlex.quote(repositories.nftables_source(server.lab))
+    server.sh(
+        f"rm -f /etc/apt/sources.list.d/*; printf %s {source} >/etc/apt/sources.list; "
+        "apt-get -q update && DEBIAN_FRONTEND=noninteractive apt-get -qy install nftables",
+        timeout_s=TIMEOUT_S,
+    )
 
 
 def stop_background_jobs(server: Droplet) -> None:
@@ -84,12 +95,20 @@ def test_the_quick_start_at_digitalocean_works_and_leaves_nothing(
         with capsys.disabled():
             print(f"\ndoctl is {(tmp_path / 'bin/doctl').resolve()}")
         account.virtual["server1"] = region
+        hand_over_consul = account.prepare
+
+        def prepare(machine: Machine) -> None:
+            hand_over_consul(machine)
+            repositories.install(machine, repositories.NFTABLES)
+
+        account.prepare = prepare
         environment = {**account.environment, "DOCKER_CONFIG": str(tmp_path / "docker")}
         reader = Reader(Laptop(lab, tmp_path, environment), steps(), TIMEOUT_S)
         reader.follow(before="nodeagent bootstrap")
         server = account.machine("server1")
         assert isinstance(server, Droplet)
         server.wait_cloud_init()  # which takes an emulated machine longer than `bootstrap` waits
+        install_nftables(server)
         reader.follow(before="# Dockerfile")
         address = server.metadata["interfaces"]["public"][0]["ipv4"]["ip_address"]
         nodes = account.machines.values()
