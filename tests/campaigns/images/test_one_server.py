@@ -20,7 +20,7 @@ from tests.lab.scenarios.volumes import Owner
 
 pytestmark = pytest.mark.in_order
 
-RELEASES = 30
+RELEASES = 2 * KEPT_RELEASES
 COLLECTION_S = 300
 #: A deployment of a job ends with the job, whereas a service is watched for ten seconds.
 JOB = """\
@@ -38,7 +38,7 @@ def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]
         yield made
 
 
-def test_after_thirty_releases_the_store_has_only_the_kept_ones(owner: Owner) -> None:
+def test_after_many_releases_the_store_has_only_the_kept_ones(owner: Owner) -> None:
     """First, so that no other stack's images are deleted while the store is measured."""
     checkout = Checkout.clone(owner, "reports", {**checkouts.site(0), "compose.yaml": JOB})
     server = checkouts.manager(owner)

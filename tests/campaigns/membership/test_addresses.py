@@ -171,12 +171,18 @@ def test_a_demoted_manager_that_is_slow_to_stop_keeps_its_tasks(site: Site) -> N
     before = backups.container(turned, "web")
     settings = cluster.swarm(first)["Cluster"]["Spec"]
 
+    def shutdowns() -> list[str]:
+        """When the manager has stopped. Docker's restart has stopped it, too."""
+        lines = turned.sh("journalctl -u docker -o short-unix").splitlines()
+        return [line.split()[0] for line in lines if "Manager shut down" in line]
+
+    earlier = shutdowns()
     turned.run("systemd-run", "--unit=delay", "python3", "-c", DELAY_THE_MANAGER, turned.address)
     cluster.edit_spec(turned, role="worker")
-    wait_until(lambda: "Manager shut down" in turned.journal("docker"), 120, "the demotion")
+    wait_until(lambda: shutdowns() != earlier, 120, "the demotion")
     node_id = cluster.swarm(turned)["NodeID"]
     registered = f"worker {node_id} was successfully registered"
-    began = turned.sh("journalctl -u docker -g 'Manager shut down' -o short-unix").split()[0]
+    began = shutdowns()[-1]
 
     def has_registered() -> bool:
         command = f"journalctl -u docker --since @{began.partition('.')[0]}"
