@@ -29,6 +29,7 @@ from nodeagent.commands import deploy as deploy_command
 from nodeagent.commands.parser import make_parser
 from nodeagent.commands.restore import parse_subject
 from nodeagent.core import json_records
+from nodeagent.core.advice import Line
 from nodeagent.core.errors import NodeagentError
 from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
 from nodeagent.laptop.deploy.on_node import EngineFacts, RegistryAnswer, SendResult
@@ -237,8 +238,8 @@ class Operator:
 
         return call
 
-    def _say(self, line: str) -> None:
-        self.said.append(str(line))
+    def _say(self, line: Line) -> None:
+        self.said.append(line)
 
     # -- The commands
 
