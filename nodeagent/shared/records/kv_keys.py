@@ -170,7 +170,7 @@ class KvKeys:
 
     @property
     def unidentified_volumes(self) -> str:
-        """A digest that changes when a task uses a volume without an identity, to wake its node."""
+        """A digest that changes when a volume needs a new report, to wake its node."""
         return f"{self.prefix}worker/unidentified-volumes"
 
     @property

@@ -90,7 +90,7 @@ def test_a_server_marks_only_a_fault_in_its_own_status(
     problem = DataProblem(kind, "db", ("data",), "something is wrong")
     monkeypatch.setattr(locations, "find_problems", lambda *_: [problem])
     monkeypatch.setattr(locations._Recorder, "changes", lambda _self: ())
-    monkeypatch.setattr(locations, "_ask_for_identities", lambda *_: ())
+    monkeypatch.setattr(locations, "_ask_for_reports", lambda *_: ())
     monkeypatch.setattr(bind_mounts, "tell_nodes", lambda *_: ())
     plan = locations._plan_records(make_spec(), Mock(), Mock())
     assert (plan.code, problem.message in plan.notice) == (code, True)

@@ -155,25 +155,34 @@ def _plan_records(spec: NodeSpec, cluster: MembersState, locations: Locations) -
         return change(*changes)
     if changes := list(_Recorder(cluster, locations).changes()):
         return change(*changes)
-    if changes := list(_ask_for_identities(cluster, locations)):
-        return change(*changes)
     problems = find_problems(locations, restore_advice.directory_name(spec))
+    if changes := list(_ask_for_reports(cluster, locations, problems)):
+        return change(*changes)
     if notice := _notice(problems):
         return done(notice, notice=notice, code="data-fault" if problems[0].is_fault else "")
     return done(SUMMARY)
 
 
-def _ask_for_identities(cluster: MembersState, locations: Locations) -> Iterator[Change]:
-    """Wake the nodes when a task has started on a new volume, so that a deletion is noticed."""
-    task_ids = []
-    for volume, location in locations.history.volumes.items():
-        if not location.identity:
-            for service in locations.users.get(volume, ()):
-                task_ids += [(volume, task.id) for task in locations.swarm.running_tasks(service)]
+def _ask_for_reports(
+    cluster: MembersState, locations: Locations, problems: Sequence[DataProblem]
+) -> Iterator[Change]:
+    """Wake the nodes when a task has started on a volume whose report may be out of date.
+
+    A new volume needs its identity, so that a deletion is noticed. A second writer may be a
+    container that was stopped just before the task started.
+    """
+    volumes = {name for name, at in locations.history.volumes.items() if not at.identity}
+    volumes.update(*(each.volumes for each in problems if each.kind == "two-writers"))
+    task_ids = [
+        (volume, task.id)
+        for volume in volumes
+        for service in locations.users.get(volume, ())
+        for task in locations.swarm.running_tasks(service)
+    ]
     key = locations.keys.unidentified_volumes
     digest = hashlib.sha256(repr(sorted(task_ids)).encode()).hexdigest()[:16]
     if task_ids and digest != cluster.entry(key).value:
-        reason = "ask the nodes for the identities of their new volumes"
+        reason = "ask the nodes for new reports on their volumes"
         yield UpdateRecord(key, digest, cluster.entry(key).index, reason)
 
 
