@@ -49,7 +49,8 @@ def test_a_job_keeps_all_its_tasks_and_a_service_without_replicas_none(swarm):
         job = (runs, " ".join(["complete"] * runs))
         swarm.expect({"job": job, "once": (runs, "complete")})
         spec = swarm.service("once").spec
-        swarm.put(spec | {"Mode": {"Replicated": {"Replicas": 0}}})
+        for _ in range(2):  # the Swarm misses a task whose node reports, until the next update
+            swarm.put(spec | {"Mode": {"Replicated": {"Replicas": 0}}})
         swarm.expect({"job": job, "once": (runs, "")})
         swarm.put(with_force_update(spec, runs), with_force_update(swarm.service("job").spec, runs))
 

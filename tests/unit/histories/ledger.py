@@ -25,6 +25,7 @@ class StoredRelease:
     file: str
     rollback_to: int = 0
     services: set[str] = field(default_factory=set)  # that have run while it was up
+    ran_at_its_end: bool = False  # all its services, even if for less than STABLE_TICKS
 
 
 @dataclass
@@ -126,6 +127,8 @@ class Ledger(Witness):
             self.left.add(self.current.file)
             self.passed |= {each.file for own, each in self.releases.items() if own > target}
         self.left.discard(file)
+        if self.releases and (running := self._running()):
+            self.current.ran_at_its_end = running == self._wanted(self.current.file, {})
         self.releases[number] = StoredRelease(file, target)
 
     def succeeded(self, operator: Operator) -> None:
@@ -137,7 +140,8 @@ class Ledger(Witness):
         else:
             self._check_choice(operator)
             wanted = self._wanted(file, {})
-            has_run = self.releases[_named_number(operator)].services or operator.arguments.to
+            release = self.releases[_named_number(operator)]
+            has_run = release.services or release.ran_at_its_end or operator.arguments.to
             assert has_run, "a rollback to a release in which nothing runs"
         assert running == wanted, f"exit code 0 for {file}, although this runs: {sorted(running)}"
         if self.current.file == file:

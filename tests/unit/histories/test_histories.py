@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.features.volumes.transfer import restore_coordinator
-from nodeagent.agent.operations.restore import recording, together, volume_plan
+from nodeagent.agent.operations.restore import recording, together
 from nodeagent.agent.operations.restore.restore import RestoreOperation
 from nodeagent.laptop.deploy.data.volume_plan import StackVolumePlanner
 from nodeagent.machine.swarm.services import with_constraints
@@ -474,7 +474,6 @@ SAFEGUARDS: dict[str, Any] = {
         [
             (recording, "transactions", one_record_at_a_time),
             (recording, "fits_one_transaction", lambda *_: True),
-            (volume_plan.VolumePlanner, "not_begun", lambda _: []),
         ],
     ),
     "an end for a release that never starts": (

@@ -483,6 +483,7 @@ SAFEGUARDS: dict[str, Any] = {
             NO_CONFIRMATION,
             (StackRollout, "_judge_definition", lambda *_: None),
             (Operator, "has_lock", True),  # or else the first change would end the history
+            (Ledger, "_check_taken_back", lambda *_: None),  # likewise
         ],
     ),
 }
