@@ -103,7 +103,7 @@ fi
 set -x
 # No firewall can be between this machine and itself, hence --open.
 nodeagent bootstrap demo machines.txt --open --yes
-nodeagent deploy
+nodeagent deploy demo # on a node, a command does not look for the directory
 answer=$(curl --silent --show-error --fail --max-time 20 "http://$address")
 [[ $answer == 'Hello, world' ]]
 nodeagent status demo
