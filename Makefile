@@ -3,7 +3,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 # Machines wait for each other more than they work, so the number of streams of tests is fixed.
-STREAMS = --dist loadgroup --no-loadscope-reorder -n
+IN_STREAMS = --dist loadgroup --no-loadscope-reorder -n
 # Python keeps what it has compiled, whatever the environment says: collection is twice as quick.
 unexport PYTHONDONTWRITEBYTECODE
 READY := $(VENV)/.ready-$(shell cat setup.cfg pyproject.toml | sha256sum | cut -c1-12)
@@ -37,13 +37,13 @@ test-unit: venv  ## the tests in memory: no root, no network, no machines
 	$(BIN)/pytest -m 'not full' -n auto --dist worksteal tests/unit
 
 test-core: venv  ## the adapters on the real Consul and Engine, and the first journey
-	$(BIN)/pytest -m 'not full' $(STREAMS) 3 tests/contract tests/journeys
+	$(BIN)/pytest -m 'not full' $(IN_STREAMS) 3 tests/contract tests/journeys
 
 journeys: venv  ## the rest of the gate: all other journeys, and the slow contract tests (needs root)
 	$(BIN)/python -m tests.lab.rig.uml_kernel
 	@# Beside other journeys, machines with their own kernel are too slow for the Swarm's gossip.
 	$(BIN)/pytest -m full -n 0 tests/journeys/readme
-	$(BIN)/pytest -m full $(STREAMS) 3 tests/contract tests/journeys --ignore=tests/journeys/readme
+	$(BIN)/pytest -m full $(IN_STREAMS) 3 tests/contract tests/journeys --ignore=tests/journeys/readme
 
 campaign: venv  ## see tests/campaigns/README.md: make campaign NAME="deploy jobs", or NAME=all (needs root)
 	@$(BIN)/python -m tests.campaigns $(NAME)

@@ -22,7 +22,7 @@ PROGRESS = PROJECT / "build/campaigns"
 #: No test is collected if the interrupt came after the last one.
 FINISHED = (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED)
 NAMES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/__init__.py"))
-USUAL_STREAMS = 3  # as in the gate
+USUAL_STREAMS = int(os.environ.get("STREAMS") or 3)  # three, as in the gate
 #: An emulated machine takes both processors, and `volume_backups` limits a database's pause. Beside
 #: two other clusters, a rolling update of the Engine can take longer than its test waits.
 FEWER_STREAMS = {"virtual_machines": 0, "volume_backups": 0, "updates": 2}  # 0: no workers
