@@ -184,7 +184,7 @@ def _release_name(cluster: RemoteCluster, server: Target, new: Target) -> None:
         return
     name = short_hostname(new.name)
     try:
-        run_command(cluster, server, "secrets", "forget", name)
+        run_command(cluster, server, "secrets", "forget", name, "--yes")
     except RemoteCommandFailed as error:
         if error.exit_code != Exit.USAGE:  # already revoked, or security is off
             raise

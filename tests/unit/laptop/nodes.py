@@ -219,7 +219,9 @@ class Shell(FakeSsh):
         match words:
             case "backup", "--now":  # test_last_backup.py has nodes that keep backups
                 return Exit.OK
-            case "secrets", "forget", name:
+            case "secrets", "forget", _:  # it asks, and has no terminal
+                return Exit.BLOCKED
+            case "secrets", "forget", name, "--yes":
                 [node] = [each for each in self.rebuilt.values() if each.hostname == name]
                 had_token, node.has_token = node.has_token, False
                 return Exit.OK if had_token else Exit.USAGE
