@@ -180,15 +180,11 @@ def test_a_demoted_manager_that_is_slow_to_stop_keeps_its_tasks(site: Site) -> N
     turned.run("systemd-run", "--unit=delay", "python3", "-c", DELAY_THE_MANAGER, turned.address)
     cluster.edit_spec(turned, role="worker")
     wait_until(lambda: shutdowns() != earlier, 120, "the demotion")
-    node_id = cluster.swarm(turned)["NodeID"]
-    registered = f"worker {node_id} was successfully registered"
-    began = shutdowns()[-1]
-
-    def has_registered() -> bool:
-        command = f"journalctl -u docker --since @{began.partition('.')[0]}"
-        return any(registered in server.sh(command) for server in site.servers)
-
-    wait_until(has_registered, 60, "the node's new session")
+    first.sh(  # once this runs, the node has also learnt what became of its other tasks
+        f"docker service create --no-resolve-image --constraint=node.hostname=={turned.name} "
+        f"{cluster.BOX_IMAGE} sleep 99999",
+        timeout_s=120,
+    )
     cluster.wait_ready(site.all)
     assert backups.container(turned, "web") == before
     assert cluster.swarm(first)["Cluster"]["Spec"] == settings
