@@ -13,6 +13,7 @@ from tests.lab.faults.trials import Pair, Trial, assert_named, server
 from tests.lab.faults.trials.pending_tasks import CREATE
 from tests.lab.observers.diagnosis import wait_healthy
 from tests.lab.observers.repeated_diagnosis import looking
+from tests.lab.rig.host import wait_until
 
 TRIALS = [
     trial for name, trial in trial_table.TRIALS.items() if name not in trial_table.IN_THE_GATE
@@ -63,6 +64,9 @@ def test_a_deployment_under_way_is_not_blamed(pair: Pair) -> None:
         'docker service update -q --constraint-add "node.hostname==$WORKER" slow',
         "docker service rm slow",
     )
+    peers = "docker network inspect --format '{{len .Peers}}' ingress"
+    # An earlier trial may have restarted an Engine, which then has to join the gossip again.
+    wait_until(lambda: pair.server.sh(peers).strip() == "2", 120, "the Engines to gossip")
     for machine in (pair.server, pair.worker):
         wait_healthy(machine, 120)
     with looking([pair.server, pair.worker]) as all_looks:

@@ -269,7 +269,7 @@ def test_mounts_that_hide_the_images_files_are_found(pair: Pair) -> None:
         ]
     )
     found = finding(pair, "worker", "warn", "emptied has the empty directory /srv/html at /app")
-    assert "index.html" in found["evidence"][0]
+    assert "the image has index.html there" in found["evidence"]
     pair.run([worker("echo mine >/srv/html/index.html")])
     wait_healthy(pair.worker, 90)
     causes = [row["cause"] for row in diagnose(pair.worker, "--only=use.disks")[1]["checks"]]

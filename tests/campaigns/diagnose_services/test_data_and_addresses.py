@@ -14,7 +14,13 @@ from tests.campaigns.volume_moves import advice
 from tests.lab.clusters import cluster
 from tests.lab.faults.named import follow_advice
 from tests.lab.observers import traffic
-from tests.lab.observers.diagnosis import finding_with, paused, record_baseline, wait_healthy
+from tests.lab.observers.diagnosis import (
+    diagnose,
+    finding_with,
+    paused,
+    record_baseline,
+    wait_healthy,
+)
 from tests.lab.rig import images
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
@@ -130,7 +136,10 @@ def test_two_replicas_on_one_volume(pair: list[Machine]) -> None:
     server, _ = pair
     options = "--mount source=queue,target=/data --constraint node.role==worker --replicas 2"
     server.sh(f"{CREATE} --name queue {options} {TASK}")
-    finding_with(server, "swarm.data", "can write to volume queue", "keep it to one replica")
+    finding_with(server, "swarm.locations", "two tasks of service queue write to queue")
+    [risk] = diagnose(server, "--only=swarm.data")[1]["checks"]
+    assert "can write to volume queue" in risk["cause"]
+    assert "keep it to one replica" in risk["evidence"][0]
     server.sh("docker service scale -d queue=1")
     wait_healthy(server, 60)
     server.sh("docker service rm queue")
