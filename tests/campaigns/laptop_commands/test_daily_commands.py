@@ -160,8 +160,14 @@ def test_all_nodes_are_rebooted_under_a_client(owner: Owner) -> None:
 
 
 def test_the_command_after_a_stopped_reboot_works(owner: Owner) -> None:
-    laptop = owner.laptop
+    laptop, worker = owner.laptop, owner["worker1"]
+    # `reboot` releases the lock of a node that is ready just after the timeout.
+    delay = "/etc/systemd/system/docker.service.d/late.conf"
+    worker.write(delay, "[Service]\nExecStartPre=sh -c 'until [ -e /run/go ]; do sleep 1; done'\n")
+    worker.sh("systemctl daemon-reload")
     said = laptop.type("nodeagent reboot demo worker1 --timeout 1")
+    worker.sh(f"touch /run/go; rm {delay}; systemctl daemon-reload")
+    assert "keeps the maintenance lock" in said
     assert not said.endswith("exit 0")
     [again] = re.findall(r"nodeagent reboot demo.*", said)
     wait_until(

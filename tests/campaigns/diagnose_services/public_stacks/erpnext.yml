@@ -33,8 +33,11 @@ services:
       UPSTREAM_REAL_IP_ADDRESS: 127.0.0.1
     ports: ["8085:8080"]
   websocket: {<<: *bench, x-stand-in: {listens: [9000]}}
-  queue-long: {<<: *bench, x-stand-in: {connects: ["redis-queue:6379"]}}
-  queue-short: {<<: *bench, x-stand-in: {connects: ["redis-queue:6379"]}}
+  queue-long: &worker
+    <<: *bench
+    x-stand-in: {connects: ["redis-queue:6379"]}
+    command: bench worker --queue long,default,short
+  queue-short: {<<: *worker, command: "bench worker --queue short,default"}
   scheduler: {<<: *bench, x-stand-in: {}}
   db:
     x-stand-in: {listens: [3306], writes: [/var/lib/mysql]}
