@@ -175,7 +175,8 @@ def test_the_port_of_a_removed_service_is_no_evidence_against_docker(pair: list[
         finally:
             server.sh(f"rm {volumes}; mv /root/volumes {volumes}")
         assert (finding["fix"], "8080" in str(finding["evidence"])) == ([], False)
-        server.sh(finding["evidence"][-1].partition(": ")[2], timeout_s=90)
+        [start] = re.findall(r"once that is corrected: (.*)", "\n".join(finding["evidence"]))
+        server.sh(start, timeout_s=90)
     wait_healthy(server, 120)
 
 

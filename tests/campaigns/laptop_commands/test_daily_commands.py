@@ -161,6 +161,7 @@ def test_all_nodes_are_rebooted_under_a_client(owner: Owner) -> None:
 
 def test_the_command_after_a_stopped_reboot_works(owner: Owner) -> None:
     laptop, worker = owner.laptop, owner["worker1"]
+    laptop.must("nodeagent exec demo db -- sh -c 'echo rows >/data/table'")
     # `reboot` releases the lock of a node that is ready just after the timeout.
     delay = "/etc/systemd/system/docker.service.d/late.conf"
     worker.write(delay, "[Service]\nExecStartPre=sh -c 'until [ -e /run/go ]; do sleep 1; done'\n")
