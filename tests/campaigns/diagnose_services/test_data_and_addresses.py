@@ -197,6 +197,7 @@ def test_a_worker_that_was_cut_off(pair: list[Machine]) -> None:
     wait_in_status(server, f"stray copy of notes on {server.name}; its data is on {worker.name}")
     server.sh("docker service rm notes")
     wait_healthy(server, 120)
+    wait_healthy(server, 60, "web")
     said = server.sh("nodeagent diagnose web", timeout_s=90)
     print(said)
     assert f"replaced 1 whose node was down or drained: {worker.name}" in " ".join(said.split())
